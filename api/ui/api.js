@@ -119,14 +119,25 @@ export function signOut() {
 }
 
 const ACCESS_LEVELS = ['read', 'join', 'operate', 'admin'];
+const KEY_ACCESS_LEVELS = ['read-keys', 'write-keys', 'admin'];
 
 /** Returns whether the caller has access to `name` at the given `level` or higher. If `name` is `*`, the caller needs
  *  a grant that covers all names. */
 export function may(level, name = '*') {
+  return hasGrant(ACCESS_LEVELS, level, name);
+}
+
+/** Like `may`, for a key of the key-value store. */
+export function mayUseKey(level, key) {
+  return hasGrant(KEY_ACCESS_LEVELS, level, key);
+}
+
+/** `levels` lists the access levels that count, lowest first. */
+function hasGrant(levels, level, name) {
   return caller.grants?.some((grant) => {
-    const [granted, pattern] = grant.split(' ');
+    const [granted, pattern] = grant.split(/ (.*)/s);
     const covers = pattern.endsWith('*') ? name.startsWith(pattern.slice(0, -1)) : name === pattern;
-    return covers && ACCESS_LEVELS.indexOf(granted) >= ACCESS_LEVELS.indexOf(level);
+    return covers && levels.indexOf(granted) >= levels.indexOf(level);
   });
 }
 
@@ -177,7 +188,7 @@ async function call(method, to, { body, signal, timeout = TIMEOUT, ...request } 
   const timeoutSignal = AbortSignal.timeout(timeout);
   Object.assign(request, { method, signal: signal ? AbortSignal.any([signal, timeoutSignal]) : timeoutSignal });
   if (body !== undefined) {
-    request.headers = { ...request.headers, 'Content-Type': 'application/json' };
+    request.headers = { 'Content-Type': 'application/json', ...request.headers };
     request.body = body instanceof Blob ? body : JSON.stringify(body);
   }
   let response;
@@ -304,6 +315,11 @@ export function put(to, body, headers) {
 /** Sends a PUT request with query parameters. */
 export function putWith(to, parameters, body) {
   return call('PUT', to, { parameters, body });
+}
+
+/** Sends a PUT request whose body is `text` in UTF-8. */
+export function putBytes(to, parameters, text, headers) {
+  return call('PUT', to, { parameters, body: new Blob([text]), headers: { ...headers, 'Content-Type': 'application/octet-stream' } });
 }
 
 export function remove(to, parameters, headers) {

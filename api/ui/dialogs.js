@@ -14,7 +14,7 @@ export function confirm({ title, subject, text, preview, fields, verb, danger, r
     const closed = new AbortController();
     const previewBox = el('div', { class: 'preview', role: 'status' }, 'Computing the effects …');
     const problem = el('p', { class: 'problem', role: 'alert', hidden: true });
-    const inputs = fields.map((field) => (field.type === 'checkbox' ? checkbox(field) : input(field)));
+    const inputs = fields.map((field) => ({ checkbox, textarea }[field.type] ?? input)(field));
     const isMissing = grant && !may(...grant);
     const submit = el('button', { type: 'submit', class: danger ? 'danger' : 'primary', disabled: isMissing, title: isMissing && onlyWith(...grant) }, verb);
     const form = el('form', { on: { submit: (event) => { event.preventDefault(); onSubmit(); } } },
@@ -62,6 +62,12 @@ export function confirm({ title, subject, text, preview, fields, verb, danger, r
 function checkbox({ id, label }) {
   const box = el('input', { id: `field-${id}`, type: 'checkbox' });
   return { id, node: el('label', { class: 'field checkbox' }, box, label), value: () => box.checked || undefined };
+}
+
+/** Creates a field for several lines. Its value is not trimmed. */
+function textarea({ id, label, value }) {
+  const box = el('textarea', { id: `field-${id}`, rows: 10, spellcheck: 'false', value });
+  return { id, node: el('div', { class: 'field' }, el('label', { for: box.id }, label), box), value: () => box.value };
 }
 
 /** Creates a labelled form field. If `options` is given, the field is a `select` with the value `chosen` preselected.

@@ -219,6 +219,18 @@ export function failingChecks(health) {
   return el('ul', { class: 'checks' }, health.detail.split('; ').map((check) => el('li', null, name(check, { class: 'sentence' }))));
 }
 
+/** The state whose colour and shape each status of a check has. */
+const CHECK_STATES = { passing: 'up', warning: 'draining', critical: 'unhealthy' };
+
+/** Shows the named checks of an instance or a host, each with its status and output. */
+export function checkList(checks) {
+  if (!checks?.length) return null;
+  return el('dl', { class: 'pairs', 'aria-label': 'Checks' }, checks.map((check) => [
+    el('dt', null, name(check.name || check.id), check.is_of_host && el('span', { class: 'quiet' }, ' (host)')),
+    el('dd', null, el('span', { class: `state state-${CHECK_STATES[check.status]}` }, check.status), ' ', name(check.output ?? '', { class: 'whole' })),
+  ]));
+}
+
 /** Shows a value with its caption and an optional note. */
 export function stat(caption, value, note) {
   return el('div', { class: 'stat' }, [

@@ -12,6 +12,7 @@ import * as documents from './pages/documents.js';
 import * as events from './pages/events.js';
 import * as hosts from './pages/hosts.js';
 import * as instance from './pages/instance.js';
+import * as keys from './pages/keys.js';
 import { elections, locks } from './pages/locks.js';
 import * as overview from './pages/overview.js';
 import * as ring from './pages/ring.js';
@@ -33,6 +34,7 @@ const PAGES = {
   sessions: [sessions, sessions],
   subscribers: [subscribers, subscribers],
   documents: [documents, documents, documents],
+  keys: [keys, keys],
   events: [events],
   cluster: [clusterPage],
   search: [search],
@@ -49,6 +51,7 @@ const NAV = [
   ['elections', 'Elections'],
   ['sessions', 'Sessions'],
   ['documents', 'Documents'],
+  ['keys', 'Keys'],
   ['events', 'Events'],
   ['cluster', 'Cluster'],
 ];
@@ -146,7 +149,7 @@ function errorMessage(error) {
 function missingGrant(error) {
   const grants = caller.grants.map((grant) => {
     const [level, covered] = grant.split(' ');
-    return el('li', null, covered.endsWith('*') ? escaped(grant) : [level, ' ', link(route('apps', covered), name(covered))]);
+    return el('li', null, covered.endsWith('*') ? escaped(grant) : [level, ' ', link(route(level.endsWith('-keys') ? 'keys' : 'apps', covered), name(covered))]);
   });
   return el('div', { class: 'card' },
     el('p', null, el('b', null, 'Not permitted'), `: ${escaped(error.message)}.`),

@@ -54,6 +54,7 @@ function revokeToken(token) {
         el('li', null, 'Lost grants: ', token.grants.map(escaped).join(', ') || 'none'),
         effect('Removed', effects.removed_instances, 'instance'),
         effect('Withdrawn', effects.locks, 'lock request'),
+        effects.held_keys > 0 && el('li', null, `No longer held: ${plural(effects.held_keys, 'key')}`),
         effect('Kept, unless you remove them below', effects.kept_instances, 'persistent instance'),
         effect('Released to the next token that runs an agent there', effects.hosts, 'host'),
         token.name === caller.name ? el('li', null, el('b', null, 'This page uses the token, and will ask for another one.')) : null,
@@ -76,7 +77,7 @@ export async function createToken() {
     text: 'The token is shown once, in the next step. The cluster stores only its SHA-256.',
     fields: [
       { id: 'name', label: 'Name', required: true, pattern: '[a-z0-9\\-]{1,40}', title: 'Up to 40 lower-case letters, digits and hyphens', hint: 'Recorded with every change that is made with the token.' },
-      { id: 'grants', label: 'Grants', required: true, hint: 'Separated by commas: read, join, operate or admin, and a name, a name prefix followed by *, or just *. Example: join pay-*, read *' },
+      { id: 'grants', label: 'Grants', required: true, hint: 'Separated by commas: read, join, operate, admin, read-keys or write-keys, and a name, a name prefix followed by *, or just *. Example: join pay-*, read *' },
       { id: 'expires', label: 'Expires after', hint: 'A duration such as 12h or 90d. Without it, the token is valid until it is revoked.' },
       { id: 'note', label: 'Note', hint: 'For other administrators.' },
     ],

@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 use std::fmt;
 use std::net::SocketAddr;
+use std::num::NonZeroU64;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -76,6 +77,8 @@ pub struct Problem {
     pub code: String,
     pub detail: String,
     pub body: Value,
+    /// The revision at which the request was rejected.
+    pub revision: Option<NonZeroU64>,
     /// Value of the `Retry-After` header.
     pub retry_after: Option<Duration>,
 }
@@ -84,7 +87,7 @@ impl Problem {
     pub(crate) fn without_response(code: &str, cause: impl fmt::Debug) -> Self {
         let code = code.into();
         let detail = format!("{cause:?}");
-        Self { status: None, code, detail, body: Value::Null, retry_after: None }
+        Self { status: None, code, detail, body: Value::Null, revision: None, retry_after: None }
     }
 }
 
@@ -124,6 +127,7 @@ impl CallError {
             status: Some(status),
             code: str_field("code"),
             detail,
+            revision: header(headers, REVISION).and_then(|it| it.parse().ok()),
             body,
             retry_after: retry_after.map(Duration::from_secs),
         };

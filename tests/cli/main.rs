@@ -12,6 +12,7 @@ mod exit_codes;
 mod hangups;
 mod help;
 mod help_text;
+mod kv;
 mod lists;
 mod live;
 mod locks;

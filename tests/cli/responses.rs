@@ -114,6 +114,7 @@ pub fn session(fields: Value) -> Value {
         instances: Vec::new(),
         locks: Vec::new(),
         elections: Vec::new(),
+        held_keys: None,
         omitted: None,
     };
     with(json!(defaults), fields)

@@ -178,7 +178,13 @@ async fn read(
 
 fn show(catalog: &Catalog, id: SessionId) -> HandlerResult {
     let session = catalog.session(id).ok_or(Rejection::UnknownSession(id))?;
-    let view = SessionView::new(id, session, instances(catalog, id), catalog.lock_requests_of(id));
+    let view = SessionView::new(
+        catalog,
+        id,
+        session,
+        instances(catalog, id),
+        catalog.lock_requests_of(id),
+    );
     Ok(ApiResponse::json(&view).etag(session.touched))
 }
 

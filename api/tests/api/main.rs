@@ -10,6 +10,7 @@ mod documents;
 mod eureka;
 mod health;
 mod keys;
+mod kv;
 mod locks;
 mod name_watch;
 mod openapi;

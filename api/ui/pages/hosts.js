@@ -2,7 +2,7 @@
 
 import { get, may, path, putWith, remove } from '../api.js';
 import { FORCE, REASON, actionMenu, changeButton, confirm, healthyLeft, list, onlyWith } from '../dialogs.js';
-import { addressOf, card, el, empty, failingChecks, fillIfChanged, link, name, number, plural, route, stat, state, stateCounts, time } from '../dom.js';
+import { addressOf, card, checkList, el, empty, failingChecks, fillIfChanged, link, name, number, plural, route, stat, state, stateCounts, time } from '../dom.js';
 import { removalText } from '../events.js';
 import { cacheTtl, readHosts } from '../hosts.js';
 import { every, throttled } from '../live.js';
@@ -135,7 +135,7 @@ async function openHost({ parts: [host], root, signal }) {
       return null;
     });
     // The cluster remembers the owner of a host after its last agent has left.
-    const view = found && (found.agent_count > 0 || found.drained) ? found : null;
+    const view = found && (found.agent_count > 0 || found.drained || found.checks) ? found : null;
     if (view) {
       const more = total(view.counts) - view.instances.length;
       instances.show(view.instances.toSorted((one, other) => ORDER.indexOf(one.state) - ORDER.indexOf(other.state)));
@@ -170,6 +170,7 @@ function showHost(host, onChange) {
     drained ? el('p', { class: 'warning' }, el('b', null, 'Drained by an operator'), drained.reason ? [': ', name(drained.reason, { class: 'sentence' })] : '', ', since ', time(drained.since)) : null,
     host.state === 'suspect' ? el('p', { class: 'warning' }, el('b', null, 'No heartbeats'), ': self-preservation or an override delays the eviction of its instances. ', link(route('cluster'), 'Details')) : null,
     host.is_ambiguous ? el('p', { class: 'warning' }, el('b', null, 'Several machines use this name'), ': its agents have different addresses. Give each machine its own ', el('code', null, '--hostname'), '.') : null,
+    checkList(host.checks),
     el('dl', { class: 'stats' },
       stat('Address', name(host.address || '–')),
       host.owner ? stat('Owner', name(host.owner), 'the token that sets the address') : null,

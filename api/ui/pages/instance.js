@@ -2,7 +2,7 @@
 
 import { get, may, path, revisionOf } from '../api.js';
 import { actions, onlyWith } from '../dialogs.js';
-import { addressOf, ago, button, card, el, empty, escaped, failingChecks, fill, fillIfChanged, link, name, number, plural, route, shardLink, showRevision, stat, state, time } from '../dom.js';
+import { addressOf, ago, button, card, checkList, el, empty, escaped, failingChecks, fill, fillIfChanged, link, name, number, plural, route, shardLink, showRevision, stat, state, time } from '../dom.js';
 import { INSTANCE_EVENT_COLUMNS, removalText, eventKey, merge } from '../events.js';
 import { hostOf } from '../hosts.js';
 import { every, throttled, watch } from '../live.js';
@@ -97,6 +97,7 @@ function showRecord(record, onChange) {
     override ? el('p', { class: 'warning' }, el('b', null, `${record.state} by an operator`),
       override.reason ? [': ', name(override.reason, { class: 'sentence' })] : '', ', since ', time(override.since), override.expires ? [', until ', time(override.expires)] : ', until the override is removed') : null,
     health ? showHealth(health) : null,
+    checkList(record.checks),
     el('dl', { class: 'stats' },
       stat('Address', record.ip ? name(addressOf(record)) : '–'),
       hostOf(record) ? stat('Host', link(route('hosts', record.hostname), name(record.hostname))) : stat('Host name', name(record.hostname || '–')),

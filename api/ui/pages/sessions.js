@@ -41,6 +41,7 @@ async function listSessions({ root, signal }) {
       { head: 'Locks', kind: 'object', cell: ({ locks }) => links('locks', locks) },
       { head: 'Elections', kind: 'object', cell: ({ elections }) => links('elections', elections) },
       { head: 'Others', kind: 'number minor', cell: (session) => session.omitted > 0 && number(session.omitted) },
+      { head: 'Keys', kind: 'number minor', cell: (session) => session.held_keys && number(session.held_keys) },
       { head: 'TTL', kind: 'number minor', cell: (session) => session.ttl },
     ],
     key: (session) => session.session,
@@ -92,6 +93,7 @@ async function openSession({ parts: [id], root, signal }) {
     fillIfChanged(summary, [session, instance && Math.floor(Date.now() / READ_EVERY)], () => card('Session', close, el('dl', { class: 'stats' },
       stat('Name', name(session.name || '–')),
       session.host && stat('Host', link(route('hosts', session.host), name(session.host))),
+      session.held_keys && stat('Held keys', number(session.held_keys)),
       stat('TTL', session.ttl),
       stat('Last heartbeat', ago(instance?.last_heartbeat), instance ? null : 'known only if the session has an instance'))));
   };
@@ -110,7 +112,7 @@ function ownedResources({ instances, locks, elections }) {
   ];
 }
 
-function closeSession({ session, name: text, instances, locks, elections }) {
+function closeSession({ session, name: text, instances, locks, elections, held_keys: keys }) {
   const held = (requests) => requests.filter((each) => each.fencing_token !== null).length;
   return confirm({
     title: 'Close this session',
@@ -120,6 +122,7 @@ function closeSession({ session, name: text, instances, locks, elections }) {
       instances.length > 0 && el('li', null, `${plural(instances.length, 'instance')} deregistered`),
       held(locks) > 0 && el('li', null, `${plural(held(locks), 'lock')} released, each to its next waiter`),
       held(elections) > 0 && el('li', null, `${plural(held(elections), 'election')} without this leader`),
+      keys > 0 && el('li', null, `${plural(keys, 'key')} released or deleted`),
       el('li', null, 'No heartbeat is accepted for it any more')),
     fields: [],
     verb: 'Close session',

@@ -8,7 +8,7 @@ use futures::stream::{BoxStream, StreamExt, unfold};
 use http::header::CONTENT_TYPE;
 use roster_types::names::Revision;
 use roster_wire::error::Code;
-use roster_wire::query::{Restart, SubscriberParams, WatchParams};
+use roster_wire::query::{EventFilterParams, Restart, SubscriberParams, WatchParams};
 use roster_wire::scalar::Millis;
 use roster_wire::subscriber::{BOOKMARK_EVERY, SILENCE_MAX};
 use tokio::time::{Instant, sleep};
@@ -52,6 +52,11 @@ pub struct WatchRequest {
     /// The kinds of objects to watch: `app`, `instance`, `shard`, `document`, `ring`, `worker`,
     /// `handover`, `lock` or `election`. If the list is empty, all kinds are watched.
     pub kinds: Vec<String>,
+    /// A key of the key-value store to watch. Keys are watched only with this field, `key_prefix` or the
+    /// kind `key`.
+    pub key: Option<String>,
+    /// The prefix of the keys to watch. Cannot be combined with `key`.
+    pub key_prefix: Option<String>,
     /// Only the instance, document or worker with this id.
     pub id: Option<String>,
     /// Only instances that match this label selector, such as `zone=a,!canary`.
@@ -486,7 +491,12 @@ impl WatchConnection {
         let own_app = own_app.map(|app| name("subscriber_app", app));
         let subscriber = SubscriberParams { subscriber_app: own_app.transpose()? };
         let call = Call::get("/v1/watch".into()).accept(NDJSON).on_new_connection();
-        let call = call.params(&event_filter(apps, kinds, locks, elections)?)?.params(&options)?;
+        let filter = EventFilterParams {
+            key: self.request.key.as_ref().map(|key| name("key", key)).transpose()?,
+            prefix: self.request.key_prefix.as_ref().map(Into::into),
+            ..event_filter(apps, kinds, locks, elections)?
+        };
+        let call = call.params(&filter)?.params(&options)?;
         let call = call.params(&subscriber)?;
         if *stale || self.client.is_stale { call.stale() } else { Ok(call) }
     }

@@ -26,8 +26,8 @@ use simulator::clocks::true_time;
 use simulator::{Host, now};
 
 use super::model::{
-    Author, Entry, Key, Lock, Model, ModelResult, Owner, Patch, Record, Records, Reply, Write,
-    difference,
+    Author, Entry, Key, Lock, Model, ModelResult, Operation, Owner, Patch, Record, Records, Reply,
+    Write, difference,
 };
 use super::setup::DRIFT_PPM_MAX;
 use crate::simulation::Disk;
@@ -333,6 +333,28 @@ impl Checker {
             is_right,
             "S1: {write:?} got {response:?} at revision {revision}, which has {:?} for {:?}",
             step.response, step.write
+        );
+    }
+
+    /// Checks the response to a transaction against the model, like [`Self::wrote`]. A transaction that
+    /// fails or only reads needs no log entry.
+    pub fn transacted(&self, operations: &[Operation], revision: u64, reply: &Reply) {
+        let seen = self.0.lock();
+        let step = seen.log.get(&revision);
+        let step = step.unwrap_or_else(|| {
+            panic!("S1: {operations:?} got revision {revision}, which no node has")
+        });
+        let model = &step.model;
+        let is_logged = matches!(&step.write, Write::Transact(logged)
+            if model.without_ended_sessions(logged) == model.without_ended_sessions(operations));
+        let has_effect =
+            matches!(reply, Reply::Found(_)) && operations.iter().any(|it| it.verb.is_write());
+        assert!(
+            (is_logged && step.response.as_ref() == Ok(reply))
+                || (!has_effect && model.dry_run(operations) == *reply),
+            "S30: {operations:?} got {reply:?} at revision {revision}, which has {:?} for {:?}",
+            step.response,
+            step.write
         );
     }
 

@@ -4,6 +4,7 @@
 
 mod callers;
 mod drains;
+mod keys;
 mod plain;
 mod protocols;
 mod reads;
@@ -87,6 +88,8 @@ enum Job {
     Agent,
     WriteInstances,
     WriteLocks,
+    WriteKeys,
+    ReadKeys,
     Renew,
     RenewLate,
     Release,
@@ -122,6 +125,7 @@ const GROUPS: &[&[Job]] = &[
     &[Job::WriteInstances, Job::Renew, Job::Release],
     &[Job::WriteInstances, Job::Read],
     &[Job::WriteLocks, Job::Renew],
+    &[Job::WriteKeys, Job::WriteKeys, Job::ReadKeys],
     &[Job::RenewLate],
     &[Job::Administer, Job::WriteInstances, Job::Release],
     &[Job::Read],
@@ -139,8 +143,8 @@ const GROUPS: &[&[Job]] = &[
 impl Job {
     /// Returns whether one client may run several copies of this job concurrently.
     fn may_be_frequent(self) -> bool {
-        use Job::{Read, Renew, WatchPlainly, WriteInstances, WriteLocks};
-        matches!(self, WriteInstances | WriteLocks | Renew | Read | WatchPlainly)
+        use Job::{Read, Renew, WatchPlainly, WriteInstances, WriteKeys, WriteLocks};
+        matches!(self, WriteInstances | WriteLocks | WriteKeys | Renew | Read | WatchPlainly)
     }
 
     /// Returns whether this job must be run by at most one client.
@@ -407,6 +411,8 @@ impl FuzzClient {
             Job::Agent => self.run_agent().await,
             Job::WriteInstances => self.write_instances().await,
             Job::WriteLocks => self.write_locks().await,
+            Job::WriteKeys => self.write_keys().await,
+            Job::ReadKeys => self.with_duplicates(async || self.read_keys().await).await,
             Job::Renew => self.renew_any().await,
             Job::RenewLate => self.renew_late().await,
             Job::Release => self.release_any().await,

@@ -1,4 +1,4 @@
-//! A sequential reference model of apps, instances, sessions, documents, locks, tokens and their
+//! A sequential reference model of apps, instances, sessions, documents, locks, keys, tokens and their
 //! quotas. For each write in the committed log, it computes the expected response and the resulting
 //! records.
 //!
@@ -8,6 +8,7 @@
 
 mod availability;
 mod hosts;
+mod keys;
 mod locks;
 mod records;
 mod writes;
@@ -19,9 +20,12 @@ use imbl::OrdMap;
 use roster_wire::error::Code;
 
 pub use hosts::OnHost;
+pub use keys::{Found, KeyOptions, Operation, StoredKey, Verb};
 use locks::Request;
 pub use locks::{Lock, Owner};
-pub use records::{Record, Records, difference, format_document, format_instance, is_serving};
+pub use records::{
+    Record, Records, difference, format_document, format_instance, format_key, is_serving,
+};
 pub use writes::{
     Author, Condition, Entry, IdempotentRequest, Key, ModelResult, Patch, Quotas, Register, Reply,
     Write,
@@ -35,6 +39,9 @@ pub const TTL_MS_PERSISTENT: u64 = 0;
 /// The lower bound for the default grace period after a restore, in milliseconds. The operator can
 /// still set a shorter grace period explicitly.
 const GRACE_MS_MIN: u64 = 30_000;
+
+/// How long the response to a transaction is cached, in milliseconds.
+const TRANSACTION_CACHED_MS: u64 = 30_000;
 
 /// The name of the token whose quota an object counts against.
 type Payer = Option<String>;
@@ -50,16 +57,20 @@ pub struct Model {
     pub documents: OrdMap<Key, Document>,
     pub overrides: OrdMap<Key, Override>,
     pub locks: OrdMap<Lock, Vec<Request>>,
+    pub keys: OrdMap<String, StoredKey>,
+    /// The time until which each key cannot be acquired.
+    lock_delays: OrdMap<String, u64>,
     pub tokens: OrdMap<String, Token>,
     shard_sets: OrdMap<String, ShardSet>,
     host_drains: OrdMap<String, Payer>,
     /// The owner and the last address of each remembered host. A run ends before any would expire.
     host_owners: OrdMap<String, (Payer, String)>,
-    /// The first response for each idempotency key. The model never expires these entries, because
-    /// a fuzzer run ends before any key would expire.
+    /// The first response for each idempotency key.
     responses: OrdMap<String, (IdempotentRequest, u64, ModelResult)>,
+    /// The time at which each response to a transaction expires. A run ends before any other does.
+    response_expiries: OrdMap<String, u64>,
     limits: Limits,
-    began_after: u64,
+    pub began_after: u64,
     time_ms: u64,
     grace_until_ms: Option<u64>,
 }
@@ -107,6 +118,7 @@ pub struct Session {
     is_suspect: bool,
     payer: Payer,
     host: Option<OnHost>,
+    options: Option<KeyOptions>,
 }
 
 #[derive(Clone, Debug)]
@@ -170,6 +182,8 @@ impl Model {
             new.tokens
                 .insert(name.clone(), Token { granted: revision, changed: revision, ..*token });
         }
+        new.keys = self.restored_keys(revision).collect();
+        new.lock_delays = self.lock_delays.clone();
         let time_ms = self.time_ms;
         let overrides = self.overrides.clone();
         let grace_until_ms = Some(time_ms + grace_ms.unwrap_or(self.default_grace_ms()));
@@ -185,7 +199,8 @@ impl Model {
     fn default_grace_ms(&self) -> u64 {
         let workers = self.instances.iter().filter(|(key, _)| self.has_workers(&key.app));
         let lockers = self.locks.values().flatten().map(|request| request.by.session);
-        let sessions = workers.map(|(_, live)| live.session).chain(lockers);
+        let sessions =
+            workers.map(|(_, live)| live.session).chain(lockers).chain(self.key_holders());
         let ttls = sessions.map(|number| self.sessions[&number].ttl_ms);
         ttls.chain(self.grace_left_ms()).fold(GRACE_MS_MIN, u64::max)
     }
@@ -209,8 +224,20 @@ impl Model {
             }
         }
         let response = self.respond_once(entry);
+        self.end_sessions_without_agent();
         self.grant_locks();
         response
+    }
+
+    /// Forgets the responses that have expired by `time_ms`. A node may keep one a little longer, so
+    /// `is_cached` tells whether it still has the response of a revision.
+    pub fn expire_responses(&mut self, time_ms: u64, is_cached: impl Fn(u64) -> bool) {
+        for (key, until_ms) in &self.response_expiries.clone() {
+            if *until_ms <= time_ms.max(self.time_ms) && !is_cached(self.responses[key].1) {
+                self.responses.remove(key);
+                self.response_expiries.remove(key);
+            }
+        }
     }
 
     fn respond_once(&mut self, entry: &Entry) -> (u64, ModelResult) {
@@ -243,6 +270,10 @@ impl Model {
         if let Some(request) = idempotency {
             self.responses
                 .insert(request.key.clone(), (request.clone(), entry.revision, response.clone()));
+            if matches!(entry.write, Write::Transact(_)) {
+                self.response_expiries
+                    .insert(request.key.clone(), self.time_ms + TRANSACTION_CACHED_MS);
+            }
         }
         here(response)
     }
@@ -309,13 +340,18 @@ impl Model {
                 condition.check(Some(document.revision), Code::DocumentExists)?;
                 self.documents.remove(key);
             }
-            Write::OpenSession { name, ttl_ms, host } => {
+            Write::Transact(operations) => return Ok(self.transact(operations, author)),
+            Write::OpenSession { options, .. } if self.lacks_agent(options.as_ref(), author) => {
+                return Err(Code::UnknownHost);
+            }
+            Write::OpenSession { name, ttl_ms, host, options } => {
                 let resumed = self.resumed(name, host.as_ref(), author);
                 let number =
                     resumed.unwrap_or_else(|| self.open_session(Some(name.clone()), author));
                 let session = self.touch(number);
                 session.ttl_ms = ttl_ms.unwrap_or(TTL_MS_DEFAULT);
                 session.host = host.clone();
+                session.options = options.clone();
                 host.iter().for_each(|host| self.remember_host(&host.name));
                 return Ok(Reply::Opened(number));
             }
@@ -569,8 +605,15 @@ impl Model {
         let ttl_ms = TTL_MS_DEFAULT;
         let payer = author.clone();
         self.last_session += 1;
-        let session =
-            Session { name, ttl_ms, touched: self.revision, is_suspect: false, payer, host: None };
+        let session = Session {
+            name,
+            ttl_ms,
+            touched: self.revision,
+            is_suspect: false,
+            payer,
+            host: None,
+            options: None,
+        };
         self.sessions.insert(self.last_session, session);
         self.last_session
     }
@@ -588,12 +631,12 @@ impl Model {
         self.instances.values().map(|live| live.session).chain(requests)
     }
 
-    /// Checks that one more instance or lock request can be attached to a session. The per-session
+    /// Checks that one more instance, lock request or key can be attached to a session. The per-session
     /// limit does not apply if `replaces` is true, which means that an existing attachment is being
     /// replaced.
     fn may_attach(&self, number: u64, replaces: bool, author: &Payer) -> Result<(), Code> {
         let session = self.session(number)?;
-        let count = self.attachments().filter(|it| *it == number).count();
+        let count = self.attachments().chain(self.key_holders()).filter(|it| *it == number).count();
         match (&session.payer, author) {
             _ if session.name.is_none() => Err(Code::UnknownSession),
             _ if replaces => Ok(()),
@@ -605,7 +648,8 @@ impl Model {
 
     fn sessions_of(&self, token: &str, with_persistent: bool) -> Vec<u64> {
         let owned = self.sessions.iter().filter(|(_, it)| it.payer.as_deref() == Some(token));
-        let owned = owned.filter(|(_, it)| with_persistent || it.ttl_ms != TTL_MS_PERSISTENT);
+        let is_of_persistent = |it: &Session| it.ttl_ms == TTL_MS_PERSISTENT && it.name.is_none();
+        let owned = owned.filter(|(_, it)| with_persistent || !is_of_persistent(it));
         owned.map(|(number, _)| *number).collect()
     }
 
@@ -621,6 +665,7 @@ impl Model {
             self.end_instance(&key);
         }
         self.remove_requests(|_, request| request.by.session == session);
+        self.take_keys_from(session);
     }
 
     // Quotas.
@@ -633,6 +678,7 @@ impl Model {
         let shared = self.sessions.values().filter(|it| it.name.is_some()).map(|it| &it.payer);
         let payers = (self.apps.values().map(|it| &it.payer))
             .chain(self.documents.values().map(|it| &it.payer))
+            .chain(self.keys.values().map(|it| &it.payer))
             .chain(self.overrides.values().map(|it| &it.payer))
             .chain(self.shard_sets.values().map(|it| &it.payer))
             .chain(self.host_drains.values())
@@ -667,6 +713,9 @@ impl Model {
                 self.resumed(name, host.as_ref(), author).is_none().then(|| author.clone())
             }
             Write::PutDocument { key, .. } => is_new(self.documents.get(key).map(|it| &it.payer)),
+            Write::Transact(operations) => {
+                self.gains_key(operations, author).then(|| author.clone())
+            }
             Write::PutOverride { state: "draining", .. } => None,
             Write::PutOverride { key, .. } => {
                 let old = self.overrides.get(key).filter(|it| it.state != "draining");

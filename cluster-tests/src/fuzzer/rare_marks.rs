@@ -75,6 +75,8 @@ pub const RARE_MARKS: &[RareMarks] = &[
             "a lock was rejected in the grace period",
             "a waiter had to wait for the end of the grace period",
             "a backup had a request for a lock",
+            "a backup had a held key",
+            "a key was not acquired in the grace period",
             "a grace period ended",
             "a lease in a backup lengthened the grace period",
         ],
@@ -92,6 +94,7 @@ pub const RARE_MARKS: &[RareMarks] = &[
             "a node had too many watchers",
             "a read of the history ended within a block",
             "old blocks left the history",
+            "the tombstones of keys were dropped",
         ],
     },
     RareMarks {

@@ -170,7 +170,8 @@ pub fn token_secret(name: &str) -> String {
 
 /// Returns the request body that creates the token with this name.
 pub fn token_body(name: &str) -> Value {
-    let grant = if name == OPERATOR { "admin *" } else { "operate *" };
+    let grants: &[&str] =
+        if name == OPERATOR { &["admin *"] } else { &["operate *", "write-keys *"] };
     let mut quotas = json!({});
     for quota in Quota::ALL.into_iter().filter(|_| name == SMALL) {
         let is_usual = matches!(quota, Quota::Objects | Quota::ShardSets | Quota::Watches);
@@ -181,5 +182,5 @@ pub fn token_body(name: &str) -> Value {
     let sha256 = hex::encode(Sha256::digest(token_secret(name)));
     // A node whose clock is an hour ahead takes the agents' token for expired.
     let expires = (name == AGENTS).then_some("30m");
-    json!({"grants": [grant], "quotas": quotas, "sha256": sha256, "expires": expires})
+    json!({"grants": grants, "quotas": quotas, "sha256": sha256, "expires": expires})
 }

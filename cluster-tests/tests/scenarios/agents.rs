@@ -2,6 +2,7 @@
 
 mod budgets;
 mod cache;
+mod checks;
 mod datacenter;
 mod disks;
 mod dns;
@@ -9,6 +10,7 @@ mod duplicates;
 mod fail_static;
 mod host_owners;
 mod hosts;
+mod keys;
 mod limits;
 mod outages;
 mod outside;

@@ -16,7 +16,7 @@ pub mod supervise;
 use std::process::ExitCode;
 
 use crate::commands::{
-    agent, app, cert, cluster, diagnose, election, events, health, host, instance, lock, login,
+    agent, app, cert, cluster, diagnose, election, events, health, host, instance, kv, lock, login,
     node, nova, prune, ring, run_service, session, shards, token, watch,
 };
 use crate::show::output::{CommandError, CommandFuture, USAGE, exit, fail};
@@ -126,6 +126,11 @@ pub enum Command {
     /// An election picks one leader among your own processes; the other candidates wait in a queue.
     /// For the leader of the Roster cluster itself, see `roster node lead`.
     Election(election::Election),
+    /// Read, write, import and export the keys of the key-value store
+    ///
+    /// Keys hold small values for configuration and coordination. They have grants of their own:
+    /// `read-keys` and `write-keys`.
+    Kv(kv::Kv),
     /// Show the cluster's nodes, leader and problems; control the removal of expired instances
     Cluster(cluster::Cluster),
     /// List and remove nodes, choose the leader, and prepare a node for maintenance
@@ -215,6 +220,7 @@ impl Command {
             Self::Shards(shards) => run(None, shards.run()),
             Self::Lock(lock) => run(None, lock.run()),
             Self::Election(election) => run(None, election.run()),
+            Self::Kv(kv) => run(None, kv.run()),
             Self::Cluster(cluster) => run(None, cluster.run()),
             Self::Node(node) => run(None, node.run()),
             Self::Cert(cert) => exit(cert.run()),

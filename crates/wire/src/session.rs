@@ -75,6 +75,9 @@ pub struct SessionView {
     pub instances: Vec<Held>,
     pub locks: Vec<HeldLockView>,
     pub elections: Vec<CandidacyView>,
+    /// The number of keys that the session holds, if there are any. Their names need a grant for keys.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub held_keys: Option<usize>,
     /// Number of instances, locks and candidacies omitted from this view. Only present when listing
     /// sessions, where just the first few are shown for each session.
     #[serde(skip_serializing_if = "Option::is_none")]

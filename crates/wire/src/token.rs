@@ -140,6 +140,9 @@ pub struct RevocationView {
     pub kept_instances: NameList,
     /// The locks and elections that the token's sessions would no longer hold or wait for.
     pub locks: NameList,
+    /// The number of keys that the token's sessions would no longer hold.
+    #[serde(default)]
+    pub held_keys: usize,
     /// The hosts that would pass to the next token that uses their names.
     pub hosts: NameList,
 }

@@ -182,6 +182,8 @@ impl Seen {
             if limit!(TIMERS_PER_ENTRY_MAX) < TIMERS_PER_ENTRY_MAX {
                 entry.postponed = translate::with_expiring_override(catalog);
             }
+            step.model
+                .expire_responses(entry.time_ms, |it| translate::has_cached_response(catalog, it));
             let write = translate::within_bytes(&entry.write, &outcome.result);
             let expected = step.model.apply(&Entry { write, ..entry.clone() });
             assert!(
@@ -190,7 +192,7 @@ impl Seen {
                 entry.write,
                 outcome.revision
             );
-            if response.is_ok() {
+            if !matches!(response, Err(_) | Ok(Reply::FailedAt(_))) {
                 self.took_effect(&entry, &before.model, &step.model);
             }
             step.write = entry.write;

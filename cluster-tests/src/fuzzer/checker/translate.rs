@@ -8,6 +8,7 @@ use roster_registry::catalog::{Catalog, Host, State};
 use roster_registry::command::{
     self, Acquisition, BatchItem, Command, Proposal, QueueExit, Rejection,
 };
+use roster_registry::kv::{Hold, KeyFilter, KeyOperation, KeyRange, Value};
 use roster_registry::lock::{LockOwner, Mode};
 use roster_registry::names::{InstanceKey, LockKey, LockKind};
 use roster_registry::quota::Quota;
@@ -15,8 +16,9 @@ use roster_storage::raft_types::LogId;
 use roster_wire::error::Code;
 
 use crate::fuzzer::model::{
-    Author, Condition, Entry, IdempotentRequest, Key, Lock, ModelResult, OnHost, Owner, Patch,
-    Quotas, Record, Records, Register, Reply, Write, format_document, format_instance,
+    Author, Condition, Entry, Found, IdempotentRequest, Key, KeyOptions, Lock, ModelResult, OnHost,
+    Operation, Owner, Patch, Quotas, Record, Records, Register, Reply, Verb, Write,
+    format_document, format_instance, format_key,
 };
 
 pub fn entry(id: LogId, proposal: &Proposal, command: &Command) -> Entry {
@@ -95,8 +97,14 @@ pub fn write(command: &Command) -> Write {
                 address: host.address.to_string(),
                 resumes: c.resumes.map(|it| it.0),
             });
-            Write::OpenSession { name: c.name.to_string(), ttl_ms: c.ttl_ms, host }
+            let options = c.options.as_ref().map(|it| KeyOptions {
+                keeps_keys: it.keeps_keys,
+                lock_delay_ms: it.lock_delay_ms,
+                agent_on: it.host.as_ref().filter(|_| it.requires_agent).map(ToString::to_string),
+            });
+            Write::OpenSession { name: c.name.to_string(), ttl_ms: c.ttl_ms, host, options }
         }
+        Command::Transact(c) => Write::Transact(c.operations.iter().map(operation).collect()),
         Command::DrainHost(c) => Write::DrainHost { host: c.host.to_string(), force: c.force },
         Command::TransferHost(c) => {
             Write::TransferHost { host: c.host.to_string(), owner: c.owner.to_string() }
@@ -187,6 +195,14 @@ pub fn with_expiring_override(catalog: &Catalog) -> BTreeSet<Key> {
     keys.collect()
 }
 
+/// Returns whether the response of a revision is still cached for its idempotency key.
+pub fn has_cached_response(catalog: &Catalog, revision: u64) -> bool {
+    use roster_registry::catalog::Record::CachedResponse;
+    catalog.records().any(
+        |it| matches!(it, CachedResponse { value, .. } if value.outcome.revision.0 == revision),
+    )
+}
+
 fn register(c: &command::Register) -> Write {
     Write::Register(Register {
         key: key(&c.key),
@@ -207,6 +223,31 @@ fn deregister(c: &command::Deregister) -> Write {
         incarnation: c.incarnation.map(|it| it.0),
         condition: condition(c.condition),
     }
+}
+
+fn operation(operation: &KeyOperation) -> Operation {
+    let any = command::Condition::Any;
+    let (verb, own_condition) = match operation {
+        KeyOperation::Get(KeyRange::Key(_)) => (Verb::Get, any),
+        KeyOperation::Get(KeyRange::Prefix(_)) => (Verb::GetPrefix, any),
+        KeyOperation::Check { condition, .. } => (Verb::Check, *condition),
+        KeyOperation::CheckHolder { session, .. } => (Verb::CheckHolder(session.0), any),
+        KeyOperation::Put(put) => {
+            let verb = match put.hold {
+                Hold::Unchanged => Verb::Put(text(&put.value)),
+                Hold::Acquire(session) => Verb::Acquire(session.0, text(&put.value)),
+                Hold::Release(session) => Verb::Release(session.0, text(&put.value)),
+            };
+            (verb, put.condition)
+        }
+        KeyOperation::Delete { condition, .. } => (Verb::Delete, *condition),
+        KeyOperation::DeletePrefix(_) => (Verb::DeletePrefix, any),
+    };
+    Operation { key: operation.range().start().into(), verb, condition: condition(own_condition) }
+}
+
+fn text(value: &Value) -> String {
+    String::from_utf8_lossy(&value.0).into_owned()
 }
 
 fn key(key: &InstanceKey) -> Key {
@@ -235,7 +276,17 @@ fn condition(condition: command::Condition) -> Condition {
 pub fn result(result: &Result<command::Reply, Rejection>) -> ModelResult {
     use command::Reply as Own;
     let code = |rejection: &Rejection| ApiError::from(rejection.clone()).code().clone();
+    if let Err(Rejection::OperationFailed { index, .. }) = result {
+        return Ok(Reply::FailedAt(*index as usize));
+    }
     Ok(match result.as_ref().map_err(code)? {
+        Own::Transact(done) => {
+            Reply::Found(Vec::from_iter(done.entries.iter().map(|(key, it)| Found {
+                key: key.to_string(),
+                revision: it.revision.0,
+                value: text(&it.value),
+            })))
+        }
         Own::PutApp(put) | Own::PutDocument(put) => Reply::Put { created: put.created },
         Own::Register(it) => {
             Reply::Registered { created: it.created, incarnation: it.incarnation.0 }
@@ -284,6 +335,11 @@ pub fn records(catalog: &Catalog) -> Records {
             let token = request.fencing_token.map(|it| it.0);
             records.insert(Record::new(lock(key).kind, &key.name, owner), format!("{token:?}"));
         }
+    }
+    for (key, it) in catalog.keys_after(&KeyFilter::all(KeyRange::Prefix("".into())), None) {
+        let holder = it.holder.map(|holder| (holder.session.0, holder.fencing_token.0));
+        let value = format_key(it.created.0, it.revision.0, holder, &text(&it.value));
+        records.insert(Record::new("key", "", key), value);
     }
     for (id, it) in catalog.sessions() {
         let payer = it.token.as_ref().map(|name| name.as_str());

@@ -235,7 +235,7 @@ impl Seen {
 
 fn is_wanted(interest: &Interest, record: &Record) -> bool {
     let among = |names: &BTreeSet<String>, name| names.is_empty() || names.contains(name);
-    !["session", "host"].contains(&record.kind)
+    !["session", "host", "key"].contains(&record.kind)
         && among(&interest.kinds, record.kind)
         && among(&interest.apps, &record.scope)
 }

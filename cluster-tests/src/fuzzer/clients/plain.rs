@@ -11,6 +11,7 @@ use simulator::log;
 use super::{FuzzClient, PATIENCE};
 use crate::client::{ApiResponse, CallError, CallResult, Client};
 use crate::fuzzer::any;
+use crate::fuzzer::model::Condition;
 use crate::fuzzer::setup::{self, token_secret};
 
 /// A client timeout that is longer than any node's `--request-timeout`. The node therefore times
@@ -20,6 +21,9 @@ pub const FULL_PATIENCE: Duration = Duration::from_secs(8);
 /// The error codes with status 400 that even a well-formed request can receive, depending on the
 /// cluster's state.
 const DEPEND_ON_STATE: [&str; 2] = ["invalid-owner", "invalid-observed"];
+
+/// The paths of Consul's routes for keys and sessions, on which a temporary failure has the status 500.
+const FAIL_WITH_500: [&str; 3] = ["/v1/kv/", "/v1/txn", "/v1/session/"];
 
 #[derive(Clone, Debug)]
 pub struct Request {
@@ -54,6 +58,15 @@ impl Request {
     }
 
     #[must_use]
+    pub fn condition(self, condition: Condition) -> Self {
+        match condition {
+            Condition::Any => self,
+            Condition::Absent => self.header("if-none-match", "*"),
+            Condition::At(revision) => self.header("if-match", format!("\"r{revision}\"")),
+        }
+    }
+
+    #[must_use]
     pub fn patient(self) -> Self {
         Self { patience: FULL_PATIENCE, ..self }
     }
@@ -76,7 +89,7 @@ impl Request {
             Ok(response) => Some(response.revision),
             Err(error) if may_lose_grants && error.code() == "unknown-session" => None,
             Err(error) if matches!(error.status(), Some(404 | 409 | 412)) => {
-                error.problem().body["revision"].as_u64()
+                error.problem().revision.map(u64::from)
             }
             Err(_) => None,
         }
@@ -156,7 +169,12 @@ impl FuzzClient {
         let meets_eviction = error.to_string().contains(&HeartbeatError::Ending.to_string());
         let is_down = ["no-leader", "read-only", "timeout", "not-ready"].contains(&error.code());
         let has_cause = meets_eviction || !(is_down && self.checker.is_calm_since(sent));
-        assert!(has_cause && error.status() != Some(500), "L5: {request} at {sent:?} got {error}");
+        let is_wrong_status = if FAIL_WITH_500.iter().any(|path| request.contains(path)) {
+            matches!(error.status(), Some(429 | 503 | 504))
+        } else {
+            error.status() == Some(500)
+        };
+        assert!(has_cause && !is_wrong_status, "L5: {request} at {sent:?} got {error}");
     }
 
     /// Like [`Self::call`], but also checks that the response's revision is not older than that of

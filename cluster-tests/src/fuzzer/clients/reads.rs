@@ -97,7 +97,7 @@ impl FuzzClient {
         }
     }
 
-    async fn read(
+    pub(super) async fn read(
         &self,
         path: String,
         wanted: impl Fn(&Record) -> bool,

@@ -27,7 +27,7 @@ use crate::fuzzer::{any, any_ms, one_in, setup};
 const SESSION_NAME: &str = "plain";
 
 /// The hosts that the sessions of random writes claim to be on.
-const HOSTS: [&str; 2] = ["rack-1", "rack-2"];
+pub const HOSTS: [&str; 2] = ["rack-1", "rack-2"];
 
 /// The addresses of those hosts, which some instances give as their own.
 const HOST_ADDRESSES: [Ipv4Addr; 2] =
@@ -62,7 +62,7 @@ impl Draw {
         any([Condition::Any, Condition::Any, Condition::At(self.near(revision))])
     }
 
-    fn condition(&self, revision: Option<u64>) -> Condition {
+    pub fn condition(&self, revision: Option<u64>) -> Condition {
         if one_in(5) { Condition::Absent } else { self.unchanged(revision) }
     }
 
@@ -77,7 +77,7 @@ impl Draw {
             .or(fastrand::choice(Vec::from_iter(shared.map(|(number, _)| *number))))
     }
 
-    fn open_session(&self) -> Write {
+    pub fn open_session(&self) -> Write {
         Write::OpenSession {
             name: SESSION_NAME.into(),
             ttl_ms: Some(any([1_000, 2_000, 4_000])),
@@ -86,6 +86,7 @@ impl Draw {
                 address: any(HOST_ADDRESSES).to_string(),
                 resumes: None,
             }),
+            options: None,
         }
     }
 
@@ -323,13 +324,7 @@ impl FuzzClient {
         let to_lock = |lock: &Lock, action, body| {
             self.request(Method::POST, format!("/v1/locks/{}/{action}", lock.name)).json(body)
         };
-        let on = |method, path, condition| match condition {
-            Condition::Any => self.request(method, path),
-            Condition::Absent => self.request(method, path).header("if-none-match", "*"),
-            Condition::At(revision) => {
-                self.request(method, path).header("if-match", format!("\"r{revision}\""))
-            }
-        };
+        let on = |method, path, condition| self.request(method, path).condition(condition);
         match write {
             Write::PutApp { app, min_available, condition } => {
                 on(Method::PUT, format!("/v1/apps/{app}"), *condition)
@@ -380,7 +375,7 @@ impl FuzzClient {
             Write::DeleteDocument { key, condition } => {
                 on(Method::DELETE, document(key), *condition)
             }
-            Write::OpenSession { name, ttl_ms, host } => {
+            Write::OpenSession { name, ttl_ms, host, .. } => {
                 let host = host.as_ref().map(|it| json!({"name": it.name, "address": it.address}));
                 self.request(Method::POST, "/v1/sessions")
                     .json(json!({"name": name, "ttl": millis(*ttl_ms), "host": host}))

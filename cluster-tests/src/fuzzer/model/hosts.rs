@@ -37,7 +37,7 @@ impl Model {
     }
 
     /// Returns the sessions of a host's agents, oldest first.
-    fn agents_on(&self, host: &str) -> impl Iterator<Item = (&Session, &OnHost)> {
+    pub(super) fn agents_on(&self, host: &str) -> impl Iterator<Item = (&Session, &OnHost)> {
         let agents = self.sessions.values().filter_map(|it| Some((it, it.host.as_ref()?)));
         agents.filter(move |(_, on)| on.name == host)
     }

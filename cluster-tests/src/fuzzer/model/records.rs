@@ -89,6 +89,11 @@ pub fn format_document(revision: u64, value: &str) -> String {
     format!("revision {revision}, {value}")
 }
 
+/// `holder` is a session and its fencing token.
+pub fn format_key(created: u64, revision: u64, holder: Option<(u64, u64)>, value: &str) -> String {
+    format!("created {created}, revision {revision}, held by {holder:?}, {value}")
+}
+
 /// Compares the actual records with the expected ones, and describes the first difference. Expected
 /// records that do not match the `wanted` filter are ignored.
 pub fn difference(
@@ -136,7 +141,11 @@ impl Model {
             let value = format!("{:?}", (self.owner_of(&host.name), self.address_of(&host.name)));
             (Record::new("host", "", &host.name), value)
         });
+        let keys = self.keys.iter().map(|(key, it)| {
+            (Record::new("key", "", key), format_key(it.created, it.revision, it.holder, &it.value))
+        });
         apps.chain(instances)
+            .chain(keys)
             .chain(documents)
             .chain(requests)
             .chain(sessions)

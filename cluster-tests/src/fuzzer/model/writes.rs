@@ -7,7 +7,7 @@ use std::net::IpAddr;
 
 use roster_wire::error::Code;
 
-use super::{Lock, Owner};
+use super::{Found, KeyOptions, Lock, Operation, Owner};
 
 /// An entry of the Raft log.
 #[derive(Clone, Debug)]
@@ -79,6 +79,10 @@ impl Condition {
             Self::Any | Self::Absent | Self::At(_) => Ok(()),
         }
     }
+
+    pub(super) fn holds(self, current: Option<u64>) -> bool {
+        self.check(current, Code::KeyExists).is_ok()
+    }
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -122,7 +126,9 @@ pub enum Write {
         name: String,
         ttl_ms: Option<u64>,
         host: Option<super::OnHost>,
+        options: Option<KeyOptions>,
     },
+    Transact(Vec<Operation>),
     CloseSession(u64),
     DrainHost {
         host: String,
@@ -254,6 +260,7 @@ impl Write {
                 | Self::PutDocument { .. }
                 | Self::OpenSession { .. }
                 | Self::Acquire { .. }
+                | Self::Transact(_)
                 | Self::PutShardSet { .. }
                 | Self::Other
         )
@@ -301,4 +308,8 @@ pub enum Reply {
     Waits,
     /// The error code of each item of a batch, or `None` for an item that succeeded.
     Each(Vec<Option<Code>>),
+    /// A transaction has succeeded.
+    Found(Vec<Found>),
+    /// A transaction has failed at the operation with this index.
+    FailedAt(usize),
 }

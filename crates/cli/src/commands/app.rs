@@ -444,7 +444,7 @@ impl Show {
 
 /// Adds a precondition to a write request. With `create_only`, the object must not exist yet. With
 /// `if_revision`, the object must not have changed since that revision.
-fn conditional(call: Call, create_only: bool, if_revision: Option<Revision>) -> Call {
+pub(super) fn conditional(call: Call, create_only: bool, if_revision: Option<Revision>) -> Call {
     match (create_only, if_revision) {
         (true, _) => call.if_absent(),
         (false, Some(revision)) => call.if_unchanged_since(revision),

@@ -109,6 +109,11 @@ impl DrainOptions {
                 escaped(name)
             ))
         })?;
+        if drain.is_some() && state == IN_MAINTENANCE {
+            note(
+                "Consul clients that ignore health still call an instance in maintenance; a drain stops them too",
+            );
+        }
         require_complete(drain, kind)
     }
 
@@ -128,6 +133,9 @@ impl DrainOptions {
         Err(CommandError::Code(BELOW_MIN_AVAILABLE))
     }
 }
+
+/// The [`Subject::state`] of maintenance.
+pub(super) const IN_MAINTENANCE: &str = "in maintenance";
 
 /// Returns the apps that do not allow `call` now. They only explain what happens, so a failure to
 /// find them is ignored.

@@ -27,10 +27,10 @@ pub struct Events {
     /// Show only changes to this election; can be repeated
     #[arg(long, value_name = "NAME")]
     election: Vec<String>,
-    /// Show only changes of this kind; can be repeated [default: all except token and audit]
+    /// Show only changes of this kind; can be repeated [default: all except key, token and audit]
     ///
     /// The kinds are app, instance, document, ring, lock, election, shard, worker, handover, alarm,
-    /// token and audit.
+    /// key, token and audit.
     ///
     /// Use shard to see when shards were created or deleted. Use worker to see when shards were
     /// assigned or revoked, and handover to see when workers prepared for them. Use alarm to see

@@ -9,6 +9,7 @@ use roster_wire::instance::SetOverrideView;
 use roster_wire::list::HostList;
 
 use crate::commands::drain::{DrainOptions, Subject};
+use crate::commands::instance::check_table;
 use crate::commands::lists::{List, Source, changes_of};
 use crate::commands::target::{Target, read_optional};
 use crate::show::escape::escaped;
@@ -29,7 +30,7 @@ enum HostCommand {
     /// List the hosts that run an agent or are drained
     #[command(after_help = "Example: roster host list")]
     List(List),
-    /// Show a host with its agents and instances
+    /// Show a host with its agents, checks and instances
     #[command(visible_alias = "get", after_help = "Example: roster host show web-1")]
     Show(HostRef),
     /// Take all instances on a host out of service, until the host is resumed
@@ -53,6 +54,12 @@ enum HostCommand {
     /// owner runs there, so the command asks if none does.
     #[command(after_help = "Example: roster host transfer web-1 --to team-b")]
     Transfer(Transfer),
+    /// Forget a host whose agent has failed, or that was registered without an agent
+    ///
+    /// Consul's API lists such a host as a node until then, a failed one for at most 3 days. The
+    /// host's drain and its external services stay.
+    #[command(after_help = "Example: roster host forget web-1")]
+    Forget(HostRef),
 }
 
 #[derive(Debug, clap::Args)]
@@ -116,6 +123,12 @@ impl Host {
             }
             HostCommand::Drain(drain) => drain.run().await,
             HostCommand::Transfer(transfer) => transfer.run().await,
+            HostCommand::Forget(which) => {
+                let text = |HostChanged { host, revision, .. }| {
+                    format!("host {} was forgotten at revision {revision}", escaped(&host))
+                };
+                which.target.send(Call::delete(which.path(&[])?), &which.host, text).await
+            }
             HostCommand::Resume(resume) => resume.run().await,
         }
     }
@@ -264,6 +277,8 @@ fn describe(target: &Target, HostView { line, agents, instances }: HostView) -> 
         Some(host_table.text()),
         owner,
         drained,
+        line.has_failed.then(|| "its agent has failed; `roster host forget` clears that".into()),
+        check_table(target, &line.checks),
         (!agents.is_empty()).then(|| agent_table.text()),
         (!instances.is_empty()).then(|| instance_table.text()),
     ];

@@ -12,6 +12,7 @@ use roster_client::{
 };
 use roster_registry::catalog::State;
 use roster_registry::command::OverrideState;
+use roster_wire::check::CheckBody;
 use roster_wire::heartbeat::RenewedView;
 use roster_wire::instance::{
     ChangedView, HealthBody, InstanceView, OutOfServiceState, OverrideBody, OverrideChanged,
@@ -22,7 +23,7 @@ use roster_wire::query::{ClearOverrideParams, HeartbeatParams, SearchParams};
 use roster_wire::scalar::Integer;
 use serde_json::{Value, json};
 
-use crate::commands::drain::{DrainOptions, Subject};
+use crate::commands::drain::{DrainOptions, IN_MAINTENANCE, Subject};
 use crate::commands::lists::{Paging, Source, WatchOption, print_next};
 use crate::commands::target::Target;
 use crate::show::escape::escaped;
@@ -112,6 +113,9 @@ enum InstanceCommand {
     /// heartbeats. Clients that ask for available instances no longer see it, and its hash ring
     /// keys and shards move to other instances. Unlike a drain, maintenance continues if the
     /// instance restarts. Undo with `roster instance resume`.
+    ///
+    /// Consul's API lists the instance as critical, so a Consul client that ignores health keeps
+    /// calling it. A drain also stops such clients.
     ///
     /// The command fails with exit code 6 if it would leave the app with fewer healthy instances
     /// than its --min-available.
@@ -550,7 +554,7 @@ impl Show {
         source(&self.target, call).show_object(self.follow, request).await
     }
 
-    /// Prints the instance's row, metadata, tags and health, and any operator override (drain or
+    /// Prints the instance's row, metadata, tags, health and checks, and any operator override (drain or
     /// maintenance).
     async fn describe(&self, client: &Client, call: Call) -> Result<(), CommandError> {
         let instance: InstanceView = client.send(call).await?.json()?;
@@ -572,6 +576,11 @@ impl Show {
             table.row(&[&health.status.as_str(), &dash_if_empty(&health.detail)]);
             text += &format!("\n\n{}", table.text());
         }
+        if let Some(checks) =
+            check_table(&self.target, instance.checks.as_deref().unwrap_or_default())
+        {
+            text += &format!("\n\n{checks}");
+        }
         if let Some(set) = &instance.overridden {
             let mut table = self.target.table(&["OVERRIDE", "SINCE", "EXPIRES", "REASON"]);
             let expires = or_dash(set.expires);
@@ -581,6 +590,18 @@ impl Show {
         }
         print(&text)
     }
+}
+
+/// Formats the checks of an instance or a host; `None` if there are none.
+pub(super) fn check_table(target: &Target, checks: &[CheckBody]) -> Option<String> {
+    let mut table = target.table(&["CHECK", "RESULT", "OF", "KIND", "+NAME", "+NOTES", "OUTPUT"]);
+    for check in checks {
+        let of = if check.is_of_host { "host" } else { "instance" };
+        let [kind, name, notes, output] =
+            [&check.kind, &check.name, &check.notes, &check.output].map(|it| dash_if_empty(it));
+        table.row(&[&check.id, &check.status.as_str(), &of, &kind, &name, &notes, &output]);
+    }
+    (!checks.is_empty()).then(|| table.text())
 }
 
 impl Heartbeat {
@@ -658,7 +679,7 @@ impl Override {
         let call = Call::put(self.which.path(&["override"])?).json(&body)?;
         let state = match state {
             OutOfServiceState::Draining => "draining",
-            OutOfServiceState::Maintenance => "in maintenance",
+            OutOfServiceState::Maintenance => IN_MAINTENANCE,
         };
         self.options.run(&self.target, call, Subject { kind: "instance", name: &name, state }).await
     }

@@ -12,6 +12,7 @@ pub(crate) mod events;
 pub(crate) mod health;
 pub(crate) mod host;
 pub(crate) mod instance;
+pub(crate) mod kv;
 mod lists;
 pub(crate) mod lock;
 pub(crate) mod login;

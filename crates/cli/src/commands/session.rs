@@ -15,7 +15,7 @@ use crate::commands::lists::{List, Source, WatchOption, changes_of};
 use crate::commands::target::Target;
 use crate::show::escape::escaped;
 use crate::show::output::{
-    CommandError, Output, confirm, counted_names, note, print, print_json, print_name,
+    CommandError, Output, confirm, counted, counted_names, note, print, print_json, print_name,
     print_response, qualified,
 };
 use crate::show::table::{Table, or_dash};
@@ -143,10 +143,15 @@ fn owned_text(session: &SessionView) -> String {
     let locks = session.locks.iter().map(|lock| format!("lock {}", lock.name));
     let elections = session.elections.iter().map(|election| format!("election {}", election.name));
     let mut parts: Vec<String> = instances.chain(locks).chain(elections).collect();
+    parts.extend(held_keys(session));
     if let Some(omitted @ 1..) = session.omitted {
         parts.push(format!("{omitted} more"));
     }
     if parts.is_empty() { "-".into() } else { parts.join(", ") }
+}
+
+fn held_keys(session: &SessionView) -> Option<String> {
+    session.held_keys.map(|count| counted(count, "key"))
 }
 
 fn session_path(session: &str, more: &[&str]) -> Result<String, Error> {
@@ -205,7 +210,9 @@ fn rows(table: &mut Table, session: &SessionView) {
         let kind = if leads { "election, leader" } else { "election, candidate" };
         row(kind, &election.name, election.fencing_token);
     }
-    if instances.is_empty() && locks.is_empty() && elections.is_empty() {
+    if let Some(keys) = held_keys(session) {
+        row("key", &keys, None);
+    } else if instances.is_empty() && locks.is_empty() && elections.is_empty() {
         row("-", "-", None);
     }
 }
@@ -313,7 +320,7 @@ impl Destroy {
     }
 }
 
-/// Describes the instances, lock requests and candidacies of a session; `None` if it has none.
+/// Describes the instances, lock requests, candidacies and keys of a session; `None` if it has none.
 fn describe_attached(session: &SessionView) -> Option<String> {
     let instances = session.instances.iter().map(|it| qualified(&it.app, &it.id)).collect();
     let locks = session.locks.iter().map(|it| it.name.clone()).collect();
@@ -321,5 +328,6 @@ fn describe_attached(session: &SessionView) -> Option<String> {
     let kinds: [(&str, Vec<_>); 3] =
         [("instance", instances), ("lock request", locks), ("election campaign", elections)];
     let parts = kinds.iter().filter_map(|(noun, names)| counted_names(names.len(), noun, names));
+    let parts = parts.chain(held_keys(session).map(|keys| format!("its hold on {keys}")));
     Some(Vec::from_iter(parts).join(", ")).filter(|text| !text.is_empty())
 }

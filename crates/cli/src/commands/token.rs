@@ -28,7 +28,7 @@ use crate::connect::connection::ConnectionOptions;
 use crate::files::{PRIVATE, StagedFile, rename_to_old};
 use crate::show::escape::escaped;
 use crate::show::output::{
-    CommandError, Output, confirm, counted_names, note, print, print_name, print_response,
+    CommandError, Output, confirm, counted, counted_names, note, print, print_name, print_response,
 };
 
 #[derive(Debug, clap::Args)]
@@ -51,6 +51,9 @@ enum TokenCommand {
     /// Each access level includes the previous ones: `read` (list and watch), `join` (register
     /// instances and acquire locks), `operate` (change settings, and modify what other clients have
     /// registered), `admin` (manage tokens and nodes; the pattern must be `*`).
+    ///
+    /// The keys of the key-value store have their own levels, `read-keys` and `write-keys`, as in
+    /// 'write-keys service/*'. Of the other grants, only `admin *` covers keys.
     ///
     /// Quotas stop one token from exhausting shared resources. By default, a token can store up to
     /// 100,000 objects (quota `objects`) with a total size of 64MiB (`bytes`), and can create 100
@@ -335,7 +338,9 @@ async fn confirm_revocation(
     let describe = |list: &NameList, noun| counted_names(list.count, noun, &list.names);
     let instances = describe(&effects.removed_instances, "instance");
     let locks = describe(&effects.locks, "lock request");
-    let removed = Vec::from_iter(instances.into_iter().chain(locks)).join(" and ");
+    let keys = (effects.held_keys > 0)
+        .then(|| format!("its hold on {}", counted(effects.held_keys, "key")));
+    let removed = Vec::from_iter(instances.into_iter().chain(locks).chain(keys)).join(" and ");
     let removed = Some(removed).filter(|text| !text.is_empty());
     let hosts = describe(&effects.hosts, "host");
     if removed.is_some() || hosts.is_some() {

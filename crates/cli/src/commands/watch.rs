@@ -22,7 +22,7 @@ pub struct Watch {
     #[arg(long, value_name = "NAME")]
     election: Vec<String>,
     /// Show only changes of this kind: app, instance, document, ring, lock, election, shard, worker,
-    /// handover or alarm; can be repeated. Use 'shard' to see shards being created or deleted, and
+    /// handover, alarm or key; can be repeated. Use 'shard' to see shards being created or deleted, and
     /// 'worker' to see them being assigned or revoked. Use 'alarm' to see when the cluster's
     /// protection against mass evictions starts or stops
     #[arg(long, value_name = "KIND")]

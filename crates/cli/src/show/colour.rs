@@ -13,12 +13,13 @@ pub(crate) enum Colour {
 /// determines the colour.
 pub(crate) fn state_colour(text: &str) -> Option<Colour> {
     match text.split([' ', ',', ':']).next().unwrap_or_default() {
-        "up" | "ok" | "leader" | "held" | "registered" | "deregistered" | "released" => {
-            Some(Colour::Green)
+        "up" | "ok" | "passing" | "leader" | "held" | "registered" | "deregistered"
+        | "released" => Some(Colour::Green),
+        "suspect" | "unhealthy" | "critical" | "unassigned" | "unreachable" | "deleted"
+        | "failed" | "expired" => Some(Colour::Red),
+        "starting" | "warning" | "draining" | "moving" | "candidate" | "standby" => {
+            Some(Colour::Yellow)
         }
-        "suspect" | "unhealthy" | "unassigned" | "unreachable" | "deleted" | "failed"
-        | "expired" => Some(Colour::Red),
-        "starting" | "draining" | "moving" | "candidate" | "standby" => Some(Colour::Yellow),
         "maintenance" => Some(Colour::Blue),
         _ => None,
     }

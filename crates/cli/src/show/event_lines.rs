@@ -6,6 +6,7 @@ use roster_client::{Action, Event, RingDescription};
 use roster_wire::app::AppView;
 use roster_wire::event::{AssignmentView, GrantedView};
 use roster_wire::instance::InstanceView;
+use roster_wire::kv::KeyView;
 use roster_wire::lock::{LockMode, LockRequestView};
 use roster_wire::shard::ShardView;
 use unicode_width::UnicodeWidthStr;
@@ -47,7 +48,7 @@ pub(crate) fn name(event: &Event) -> Cow<'_, str> {
     match event.kind.as_str() {
         "app" | "ring" => Cow::Borrowed(app),
         "shard" => Cow::Borrowed(&event.id),
-        "lock" | "election" | "token" | "audit" => Cow::Borrowed(&event.id),
+        "lock" | "election" | "key" | "token" | "audit" => Cow::Borrowed(&event.id),
         _ if event.id.is_empty() => Cow::Borrowed(app),
         _ => Cow::Owned(format!("{app}/{}", event.id)),
     }
@@ -66,6 +67,10 @@ fn details(event: &Event) -> String {
         ("instance", _) => event.value_as().as_ref().map(instance_details),
         ("shard", _) => event.value_as().as_ref().and_then(shard_details),
         ("ring", _) => event.value_as().as_ref().map(ring_details),
+        ("key", _) => event.value_as().map(|key: KeyView| match key.session {
+            Some(session) => format!("size={}  session={session}", key.size),
+            None => format!("size={}", key.size),
+        }),
         ("token", _) => event.value_as().as_ref().map(token_details),
         _ => None,
     };

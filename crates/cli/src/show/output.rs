@@ -157,7 +157,7 @@ fn advice(error: &Error) -> Option<&'static str> {
 }
 
 /// Escapes control characters but keeps line breaks.
-fn escaped_by_line(text: &str) -> String {
+pub(crate) fn escaped_by_line(text: &str) -> String {
     let lines: Vec<_> = text.lines().map(escaped).collect();
     lines.join("\n")
 }

@@ -10,6 +10,7 @@ use crate::session::{Held, SHOWN_IN_LIST, SessionView};
 
 impl SessionView {
     pub fn new<'a>(
+        catalog: &Catalog,
         id: SessionId,
         session: &Session,
         instances: impl Iterator<Item = Held>,
@@ -43,6 +44,7 @@ impl SessionView {
             instances: instances.collect(),
             locks,
             elections,
+            held_keys: Some(catalog.keys_held_by(id).count()).filter(|count| *count > 0),
             omitted: None,
         }
     }
@@ -53,8 +55,11 @@ impl SessionView {
     pub fn in_list(catalog: &Catalog, id: SessionId, session: &Session) -> Self {
         let instances = instances(catalog, id).take(SHOWN_IN_LIST);
         let lock_requests = catalog.lock_requests_of(id).take(SHOWN_IN_LIST);
-        let mut view = Self::new(id, session, instances, lock_requests);
-        let shown = view.instances.len() + view.locks.len() + view.elections.len();
+        let mut view = Self::new(catalog, id, session, instances, lock_requests);
+        let shown = view.instances.len()
+            + view.locks.len()
+            + view.elections.len()
+            + view.held_keys.unwrap_or(0);
         view.omitted = Some(usize::from(session.attachments) - shown);
         view
     }

@@ -29,6 +29,7 @@ impl From<Revocation> for RevocationView {
             removed_instances: NameList::new(revocation.removed_instances.iter()),
             kept_instances: NameList::new(revocation.kept_instances.iter()),
             locks: NameList::new(revocation.locks.iter()),
+            held_keys: revocation.keys,
             hosts: NameList::new(revocation.hosts.iter()),
         }
     }

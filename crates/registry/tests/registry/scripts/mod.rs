@@ -94,7 +94,7 @@ impl World {
             Action::Author(author) => self.author = author,
             Action::ShowHost(host) => effects.push_str(&effects::format_host(&self.catalog, &host)),
             Action::ShowKeys(range) => {
-                effects.push_str(&effects::format_keys(&self.catalog, range))
+                effects.push_str(&effects::format_keys(&self.catalog, range));
             }
             Action::WallClock(wall_ms) => self.at.stamp.wall_ms = wall_ms,
             Action::Restore(began_after) => {
