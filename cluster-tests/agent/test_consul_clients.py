@@ -10,7 +10,8 @@ import consul
 import pytest
 
 from cluster import Cluster, free_ports, wait_until
-from conftest import Agent, Processes, fetch
+from conftest import Agent, Processes
+from processes import fetch
 
 
 def test_spring_registers_on_two_agents_under_one_id_and_finds_the_other(cluster: Cluster, processes: Processes) -> None:

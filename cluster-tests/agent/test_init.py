@@ -13,7 +13,8 @@ from pathlib import Path
 import pytest
 
 from cluster import TIMEOUT, Cluster, free_ports, wait_until
-from conftest import HTTP, Processes, fetch
+from conftest import Processes
+from processes import HTTP, fetch
 
 AS_PROCESS_1 = ["unshare", "--map-root-user", "--pid", "--mount-proc", "--kill-child"]
 

@@ -11,7 +11,8 @@ from collections.abc import Callable
 import pytest
 
 from cluster import TIMEOUT, Cluster, free_ports, wait_until
-from conftest import Agent, Processes, fetch
+from conftest import Agent, Processes
+from processes import fetch
 
 NAME = "pay.service.roster"
 # Prometheus queries only the servers in /etc/resolv.conf, on port 53. So it gets its own copy of

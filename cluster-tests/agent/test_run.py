@@ -14,7 +14,8 @@ from grpc_health.v1 import health, health_pb2, health_pb2_grpc
 
 from browser import running_browser
 from cluster import Cluster, free_ports, wait_until
-from conftest import Processes, fetch
+from conftest import Processes
+from processes import fetch
 
 
 def test_no_call_through_traefik_fails_in_a_rollout_with_default_settings(cluster: Cluster, processes: Processes) -> None:

@@ -46,7 +46,7 @@ pub const CI: Plan = &[
 /// of other projects.
 pub const NIGHTLY: Plan = &[
     &[&[BINARIES]],
-    &[&[EUREKA, AGENT], &[CONSUL, KUBERNETES]],
+    &[&[EUREKA, AGENT], &[CONSUL, KUBERNETES, INFRASTRUCTURE]],
     // The OpenStack and dashboard tests depend on work that the nodes do in low-priority threads,
     // such as building long instance lists. Another suite would starve those threads, so only steps
     // with an even lower priority run alongside these tests.
@@ -138,6 +138,11 @@ const AGENT: Task = task(
     "agent",
     "Test the agent with real programs",
     r#"cluster-tests/agent/run-tests "$roster""#,
+);
+const INFRASTRUCTURE: Task = task(
+    "infrastructure",
+    "Run Patroni, Nomad, Vault, RabbitMQ and OpenTofu on Roster",
+    r#"cluster-tests/infrastructure/run-tests "$roster""#,
 );
 const XDS: Task =
     task("xds", "Test xDS with gRPC in four languages", r#"cluster-tests/xds/run-tests "$roster""#);
