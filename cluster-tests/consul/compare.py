@@ -66,19 +66,16 @@ def change(chance, consul, roster, live):
     ip, port, weight = f"127.0.0.{chance.randrange(1, 9)}", chance.randrange(1, 9999), chance.randrange(1, 4)
     metadata = dict(sorted(chance.sample(list(METADATA.items()), chance.randrange(4))))
     tags = chance.sample(TAGS, chance.randrange(4))
-    is_drained = chance.random() < 0.3
-    write(roster, "PUT", path, {"ip": ip, "port": port, "weight": weight, "metadata": metadata, "tags": tags, "ttl": "1h"})
-    if is_drained:
-        write(roster, "PUT", f"{path}/override", {"state": "draining"})
-    else:
-        call(roster, "DELETE", f"{path}/override")
+    is_healthy = chance.random() < 0.7
+    health = {"status": "healthy" if is_healthy else "unhealthy"}
+    write(roster, "PUT", path, {"ip": ip, "port": port, "weight": weight, "metadata": metadata, "tags": tags, "health": health, "ttl": "1h"})
     service = {
         "ID": name, "Service": app, "Address": ip, "Port": port, "Meta": metadata, "Tags": tags,
         "Weights": {"Passing": weight, "Warning": weight},
     }
     check = {
         "CheckID": f"service:{name}", "Name": "heartbeat", "ServiceID": name, "Type": "ttl",
-        "Status": "critical" if is_drained else "passing", "Output": "draining" if is_drained else "up",
+        "Status": "passing" if is_healthy else "critical", "Output": "up" if is_healthy else "unhealthy",
     }
     write(consul, "PUT", "/v1/catalog/register", {"Node": name, "Address": ip, "Service": service, "Check": check})
 

@@ -110,7 +110,7 @@ class Writes:
         # would keep the status of a TTL check that changes to another kind, so each `place` always
         # has the same kind.
         closed, rarely = "127.0.0.1:1", {"Interval": "8000h"}
-        ttl = {"TTL": "1h", **self.some(Status=["passing", "critical"])}
+        ttl = {"TTL": "1h", **self.some(Status=["passing", "warning", "critical"])}
         http = {"HTTP": f"http://{closed}/health", **self.some(Method=["POST"], Header=[{"A": ["b"]}], TLSSkipVerify=[True])}
         kinds = [ttl, ttl, ttl, ttl, http | rarely, {"TCP": closed} | rarely, {"GRPC": closed} | rarely]
         kind = kinds[self.kinds[service].setdefault(place, self.chance.randrange(len(kinds)))]
@@ -160,7 +160,7 @@ class Writes:
             NodeMeta=[{"external-node": "true"}],
             TaggedAddresses=[{"lan": "127.0.0.8", "wan": "127.0.0.9"}],
             SkipNodeUpdate=[True],
-            Check=[check | self.some(Status=["passing", "critical"], Output=["seen"], Definition=[{"TCP": "127.0.0.1:1"}])],
+            Check=[check | self.some(Status=["passing", "warning", "critical"], Output=["seen"], Definition=[{"TCP": "127.0.0.1:1"}])],
         )  # fmt: skip
 
     def next(self, checks):
@@ -191,12 +191,14 @@ class Writes:
             (f"service/maintenance/{service}?enable={enable}", None),
             ("check/register", self.check(service, "added") | {"ID": f"added:{service}", "Name": "added", "ServiceID": service}),
         ]
-        for check in (check for _, check in sorted(checks.items()) if check["ServiceID"] == service):
+        if self.chance.random() < 0.2:
+            writes.append(("check/register", {"Name": "of-host", "TTL": "1h"} | self.some(Status=["passing", "warning"])))
+        for check in (check for _, check in sorted(checks.items()) if check["ServiceID"] in (service, "")):
             if check["Type"] != "maintenance":
                 writes.append((f"check/deregister/{check['CheckID']}", None))
             if check["Type"] == "ttl":
                 writes.append((f"check/{pick(['pass', 'pass', 'warn', 'fail'])}/{check['CheckID']}{pick(['', '?note=seen'])}", None))
-                writes.append((f"check/update/{check['CheckID']}", {"Status": pick(["passing", "critical"]), "Output": "done"}))
+                writes.append((f"check/update/{check['CheckID']}", {"Status": pick(["passing", "warning", "critical"]), "Output": "done"}))
         return pick(writes)
 
 
@@ -215,16 +217,15 @@ def reads():
         yield "health/checks", f"/{name}"
 
 
-def worst_of_each_service(checks):
-    """Returns the worst check of each service, as the catalogue has only one. The host's own check has the id ""."""
-    rank = ["passing", "warning", "critical", "maintenance"].index
-    ranked = sorted(checks, key=lambda it: rank("maintenance" if it["Type"] == "maintenance" else it["Status"]))
-    return {check["ServiceID"]: check for check in ranked if check["ServiceID"] != "consul"}
+def by_id(checks):
+    return {f"{check['Node']}/{check['CheckID']}": check for check in checks}
 
 
 def by_name(route, body):
     """Turns unordered lists into objects, and omits the service that Consul registers for itself."""
     match route, body:
+        case "agent/self", dict():
+            return body | {"DebugConfig": " ".join(sorted(body["DebugConfig"]))}
         case "catalog/services", dict():
             return {name: sorted(tags) for name, tags in body.items() if name != "consul"}
         case "catalog/node", dict():
@@ -234,9 +235,9 @@ def by_name(route, body):
         case "catalog/service", list():
             return {entry["ServiceID"]: entry for entry in body}
         case "health/service", list():
-            return {entry["Service"]["ID"]: entry | {"Checks": worst_of_each_service(entry["Checks"])} for entry in body}
+            return {entry["Service"]["ID"]: entry | {"Checks": by_id(entry["Checks"])} for entry in body}
         case "health/node" | "health/checks" | "health/state", list():
-            return worst_of_each_service(body)
+            return by_id(body)
         case "agent/health/service/name", list():
             return {entry["Service"]["ID"]: by_name("agent/health/service/id", entry) for entry in body}
         case "agent/health/service/id", {"Checks": list(checks)}:
@@ -247,8 +248,8 @@ def by_name(route, body):
 def named(field, key, value):
     """Returns a field's name in the guide, where a check's id is replaced by its kind and a service's id is omitted."""
     if isinstance(value, dict) and "CheckID" in value:
-        of_service = "Check" if field.startswith("agent/") else "WorstCheck"
-        key = "Serf" if not key else "Maintenance" if value["CheckID"].startswith("_") else of_service
+        of_service = "Check" if field.startswith("agent/") else "CatalogCheck"
+        key = "Serf" if value["CheckID"] == "serfHealth" else "Maintenance" if value["CheckID"].startswith("_") else of_service
     return field if key in IDS + OUTSIDE_IDS else f"{field}.{key}"
 
 

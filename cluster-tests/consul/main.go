@@ -76,7 +76,8 @@ func lists(roster node, client *api.Client) error {
 	for _, one := range found {
 		states = append(states, one.Service.ID+" "+one.Checks.AggregatedStatus())
 	}
-	if !slices.Equal(states, []string{"a passing", "b critical", "c maintenance"}) {
+	// The draining instance is not listed.
+	if !slices.Equal(states, []string{"a passing", "c maintenance"}) {
 		return fmt.Errorf("health of cart: %v", states)
 	}
 	passing, _, err := client.Health().Service("cart", "", true, nil)

@@ -18,7 +18,7 @@ use roster_wire::event::{
     MarkKind, MarkView,
 };
 use roster_wire::instance::InstanceView;
-use roster_wire::kv::KeyView;
+use roster_wire::kv::KeyValueView;
 use roster_wire::lock::LockRequestView;
 use roster_wire::name_watch::NamesView;
 use roster_wire::scalar::Moment;
@@ -139,7 +139,9 @@ fn event_view(
             let grants = grants.0.iter().map(ToString::to_string).collect();
             value = Some(EventValue::Token(GrantedView { name: name.to_string(), grants }));
         }
-        Event::KeyPut { key, entry } => value = Some(EventValue::Key(KeyView::new(key, entry))),
+        Event::KeyPut { key, entry } => {
+            value = Some(EventValue::Key(KeyValueView::new(key, entry)));
+        }
         Event::Audited { what, .. } => view.detail = Some(what.to_string()),
         Event::AppDeleted { .. }
         | Event::RingDeleted { .. }

@@ -5,7 +5,7 @@ use std::time::Duration;
 use roster_registry::command::{Rejection, Transact};
 use roster_registry::kv::{Hold, KeyFilter, KeyOperation, KeyRange, PutKey, Transacted};
 use roster_registry::names::{KeyName, Revision};
-use roster_wire::kv::{KeyChanged, KeyView, KeysDeleted};
+use roster_wire::kv::{KeyChanged, KeyValueView, KeysDeleted};
 use roster_wire::list::KeyList;
 use roster_wire::query::{
     KeyListParams, KeyPrefixParams, PageParams, PollParams, PutKeyParams, RawParams, ReadParams,
@@ -84,9 +84,9 @@ async fn list(
 
 async fn list_page(page: Page, keys: KeyFilter, has_values: bool) -> HandlerResult {
     let after = page.after(KeyName::new)?;
-    let view = if has_values { KeyView::new } else { KeyView::without_value };
+    let view = if has_values { KeyValueView::new } else { KeyValueView::without_value };
     let mut timer = YieldTimer::within(Duration::MAX);
-    let mut views: Vec<KeyView> = Vec::new();
+    let mut views: Vec<KeyValueView> = Vec::new();
     let mut bytes = 0;
     let mut next_cursor = None;
     for (key, entry) in page.catalog().keys_after(&keys, after.as_ref()) {
@@ -113,7 +113,7 @@ async fn list_page(page: Page, keys: KeyFilter, has_values: bool) -> HandlerResu
         (
             status = 200,
             description = "The key, or with `raw=true` its value.",
-            content((KeyView = "application/json"), (AnyBytes = "application/octet-stream")),
+            content((KeyValueView = "application/json"), (AnyBytes = "application/octet-stream")),
             headers(("ETag" = Tag)),
         ),
         Rejected::<{ READ | UNKNOWN_KEY }>,
@@ -133,7 +133,7 @@ async fn read(
     let response = if params.raw == Some(true) {
         ApiResponse::file(entry.value.0.clone().into())
     } else {
-        ApiResponse::json(&KeyView::new(&key, entry))
+        ApiResponse::json(&KeyValueView::new(&key, entry))
     };
     Ok(response.etag(entry.revision))
 }

@@ -183,7 +183,7 @@ async fn no_other_method_or_path_variant_bypasses_authentication() {
 async fn an_authenticated_consul_client_learns_that_a_path_is_unsupported() {
     let server = secured();
     let token = server.token("ci", "right", &[]).await;
-    let request = Request::get("/v1/kv/a").header("x-consul-token", token);
+    let request = Request::get("/v1/query").header("x-consul-token", token);
     let reply = server.send_unchecked(request.body(Body::empty()).expect("a request")).await;
     assert!(reply.text().starts_with("This is Roster, not Consul"), "{}", reply.text());
 }

@@ -62,7 +62,7 @@ async fn an_instance_is_a_service_with_its_tags_and_metadata() {
     insta::assert_snapshot!(server.get("/v1/catalog/service/pay").await.text(), @r#"[{"ID":"","Node":"a","Address":"10.0.0.1","Datacenter":"dc1","TaggedAddresses":null,"NodeMeta":{},"ServiceKind":"","ServiceID":"a","ServiceName":"pay","ServiceAddress":"10.0.0.1","ServicePort":8080,"ServiceTags":["blue","traefik.http.routers.pay.rule=Host(`pay.example`)"],"ServiceMeta":{"build":"47"},"ServiceWeights":{"Passing":3,"Warning":3},"ServiceEnableTagOverride":false,"ServiceProxy":{"MeshGateway":{},"Expose":{}},"ServiceConnect":{},"CreateIndex":1,"ModifyIndex":1}]"#);
     insta::assert_snapshot!(server.get(SERVICES).await.text(), @r#"{"pay":["blue","traefik.http.routers.pay.rule=Host(`pay.example`)"]}"#);
     insta::assert_snapshot!(server.get(CHECKS).await.text(), @r#"[{"Node":"a","CheckID":"service:a","Name":"heartbeat","Status":"passing","Notes":"","Output":"up","ServiceID":"a","ServiceName":"pay","ServiceTags":["blue","traefik.http.routers.pay.rule=Host(`pay.example`)"],"Type":"ttl","Definition":{},"CreateIndex":1,"ModifyIndex":1}]"#);
-    insta::assert_snapshot!(server.get("/v1/agent/self").await.text(), @r#"{"Config":{"Datacenter":"dc1","NodeName":"","NodeID":"","Revision":"roster","Server":true,"Version":"1.7.3"},"Member":{"Name":"","Addr":"","Port":0,"Tags":{"dc":"dc1","role":"node"},"Status":1,"ProtocolMin":0,"ProtocolMax":0,"ProtocolCur":0,"DelegateMin":0,"DelegateMax":0,"DelegateCur":0},"Meta":{}}"#);
+    insta::assert_snapshot!(server.get("/v1/agent/self").await.text(), @r#"{"Config":{"Datacenter":"dc1","NodeName":"","NodeID":"","Revision":"roster","Server":true,"Version":"1.20.0"},"DebugConfig":{"ConnectEnabled":false,"GRPCPort":-1,"GRPCTLSPort":-1,"DNSPort":-1,"DNSAddrs":[]},"Member":{"Name":"","Addr":"","Port":0,"Tags":{"build":"1.20.0:roster","dc":"dc1","role":"node","segment":""},"Status":1,"ProtocolMin":0,"ProtocolMax":0,"ProtocolCur":0,"DelegateMin":0,"DelegateMax":0,"DelegateCur":0},"Meta":{}}"#);
     insta::assert_snapshot!(server.get("/v1/catalog/datacenters").await.text(), @r#"["dc1"]"#);
     insta::assert_snapshot!(server.get("/v1/status/peers").await.text(), @r#"["127.0.0.1:7501","127.0.0.1:7502"]"#);
     insta::assert_snapshot!(server.get("/v1/status/leader").await.text(), @r#""127.0.0.1:7501""#);
@@ -79,8 +79,8 @@ async fn the_check_of_an_instance_says_whether_it_may_be_called() {
         put(&server, &format!("pay/instances/{state}/override"), &body).await;
     }
     suspect(&server, "suspect").await;
+    // The draining instance is not listed, because some clients ignore health.
     let all = [
-        "draining critical service",
         "maintenance critical _service_maintenance",
         // A suspect instance (expired, but not evicted yet) counts as `passing`. Otherwise, when
         // many instances are suspect, clients would skip them and overload the few that remain.
@@ -98,10 +98,10 @@ async fn the_check_of_an_instance_says_whether_it_may_be_called() {
         assert_eq!(checked(&server, query).await, all, "{query}");
     }
     for query in ["?passing", "?passing=1", "?passing=true&stale"] {
-        assert_eq!(checked(&server, query).await, all[2..], "{query}");
+        assert_eq!(checked(&server, query).await, all[1..], "{query}");
     }
     for (path, count) in [
-        ("catalog/service/pay?passing", 4),
+        ("catalog/service/pay?passing", 3),
         ("catalog/nodes", 4),
         ("health/checks/pay", 4),
         ("health/state/passing", 2),
@@ -372,7 +372,7 @@ async fn tags_keep_their_order_and_a_patch_replaces_them() {
     let patch = server.call(&line, r#"{"tags":["c"]}"#).map(drop);
     assert_eq!(blocked(&server, &poll, async {}, patch).await.json(), json!({"pay": ["c"]}));
 
-    for too_much in [json!(vec!["a"; 257]), json!(["a".repeat(16 * 1024 + 1)])] {
+    for too_much in [json!(vec!["a"; 257]), json!(["a".repeat(64 * 1024 + 1)])] {
         for method in ["PUT", "PATCH"] {
             let body = json!({"tags": too_much}).to_string();
             let reply = server.call(&format!("{method} {path}"), &body).await;
@@ -391,8 +391,6 @@ async fn unsupported_consul_paths_explain_what_is_supported() {
     for line in [
         "PUT /v1/agent/service/register",
         "GET /v1/agent/services",
-        "GET /v1/kv/fabio/config?recurse",
-        "PUT /v1/session/create",
         "GET /v1/health/connect/a",
         "GET /v1/query",
     ] {

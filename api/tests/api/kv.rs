@@ -48,9 +48,7 @@ async fn a_value_is_any_bytes_and_its_revision_guards_it() {
 
 #[tokio::test(start_paused = true)]
 async fn bad_writes_are_rejected_and_change_nothing() {
-    let server = Server::new();
-    assert_eq!(server.call("PUT /v1/keys/a", "1").await.problem(), (409, "needs-upgrade".into()));
-    let server = upgraded(server).await;
+    let server = upgraded(Server::new()).await;
     let largest = "x".repeat(VALUE_BYTES_MAX);
     let too_large = format!("{largest}x");
     for route in ["keys", "kv"] {

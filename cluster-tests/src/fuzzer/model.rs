@@ -714,7 +714,12 @@ impl Model {
             }
             Write::PutDocument { key, .. } => is_new(self.documents.get(key).map(|it| &it.payer)),
             Write::Transact(operations) => {
-                self.gains_key(operations, author).then(|| author.clone())
+                let gained = self.keys_gained(operations, author);
+                let most = quotas(author).and_then(|it| it.objects);
+                if gained > 0 && most.is_some_and(|most| self.objects_of(author) + gained > most) {
+                    return Err(Code::RateLimited);
+                }
+                (gained > 0).then(|| author.clone())
             }
             Write::PutOverride { state: "draining", .. } => None,
             Write::PutOverride { key, .. } => {

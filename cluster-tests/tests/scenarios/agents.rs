@@ -194,7 +194,7 @@ async fn two_hosts_register_one_id_and_find_each_other() {
     two.put("service/maintenance/pay?enable=true", Value::Null).await;
     let checks =
         one.port.at(0).get("/v1/health/checks/pay?consistent").await.expect("a list").json();
-    assert_eq!(checks[1]["CheckID"], "_service_maintenance:pay");
+    assert_eq!([&checks[2]["Node"], &checks[2]["CheckID"]], ["host-2", "_service_maintenance:pay"]);
     one.until_resolves_to(&[1]).await;
 
     // An operator's override also applies on the instance's own host.
@@ -246,8 +246,9 @@ async fn blocking_queries_move_when(fail: impl FnOnce(&mut Cluster, u64)) {
     };
     let (one, other, changed) = tokio::join!(at.get(&query), at.get(&stale), change);
     assert!(changed.elapsed() < LEASE, "they returned after {:?}", changed.elapsed());
-    for response in [one, other] {
-        assert_eq!(response.expect("a list").json().as_array().map(Vec::len), Some(2));
+    // The second list also has the check of the host.
+    for (response, count) in [(one, 2), (other, 3)] {
+        assert_eq!(response.expect("a list").json().as_array().map(Vec::len), Some(count));
     }
 }
 

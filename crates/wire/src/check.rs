@@ -4,6 +4,8 @@ use roster_types::health::{CheckResult, CheckStatus};
 use serde::{Deserialize, Serialize};
 use smol_str::SmolStr;
 
+use crate::scalar::null_as_default;
+
 #[cfg(feature = "openapi")]
 use crate::schemas::{CheckText, CheckWord, Name};
 
@@ -18,23 +20,28 @@ pub struct CheckBody {
     pub id: SmolStr,
     #[cfg_attr(feature = "openapi", schema(value_type = CheckWord))]
     pub status: CheckStatus,
-    #[serde(default, skip_serializing_if = "str::is_empty")]
-    #[cfg_attr(feature = "openapi", schema(value_type = CheckText))]
+    #[serde(default, deserialize_with = "null_as_default", skip_serializing_if = "str::is_empty")]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<CheckText>))]
     pub name: SmolStr,
     /// How the check is run, such as `http` or `ttl`.
-    #[serde(default, skip_serializing_if = "str::is_empty")]
-    #[cfg_attr(feature = "openapi", schema(value_type = CheckText))]
+    #[serde(default, deserialize_with = "null_as_default", skip_serializing_if = "str::is_empty")]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<CheckText>))]
     pub kind: SmolStr,
     /// A fixed description for operators.
-    #[serde(default, skip_serializing_if = "str::is_empty")]
-    #[cfg_attr(feature = "openapi", schema(value_type = CheckText))]
+    #[serde(default, deserialize_with = "null_as_default", skip_serializing_if = "str::is_empty")]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<CheckText>))]
     pub notes: SmolStr,
     /// The message of the run that produced `status`, or of a later one.
-    #[serde(default, skip_serializing_if = "str::is_empty")]
-    #[cfg_attr(feature = "openapi", schema(value_type = CheckText))]
+    #[serde(default, deserialize_with = "null_as_default", skip_serializing_if = "str::is_empty")]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<CheckText>))]
     pub output: SmolStr,
     /// True if the check is about the host, and so affects all of its services.
-    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    #[serde(
+        default,
+        deserialize_with = "null_as_default",
+        skip_serializing_if = "std::ops::Not::not"
+    )]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<bool>))]
     pub is_of_host: bool,
 }
 

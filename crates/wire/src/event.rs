@@ -16,7 +16,7 @@ use smol_str::SmolStr;
 use crate::app::AppView;
 use crate::document::DocumentView;
 use crate::instance::InstanceView;
-use crate::kv::KeyView;
+use crate::kv::KeyValueView;
 use crate::lock::LockRequestView;
 use crate::name_watch::NamesView;
 use crate::scalar::Moment;
@@ -142,7 +142,7 @@ pub enum EventValue {
     LockRequest(LockRequestView),
     Alarm(AlarmView),
     Token(GrantedView),
-    Key(KeyView),
+    Key(KeyValueView),
 }
 
 /// A token's grants after a change.

@@ -7,7 +7,7 @@ use smol_str::SmolStr;
 use crate::app::{CountsView, DisruptionView};
 use crate::check::CheckBody;
 use crate::instance::{InstanceView, SetOverrideView};
-use crate::scalar::{Base64, Millis, Text};
+use crate::scalar::{Base64, Millis, Text, null_as_default};
 use crate::subscriber::DrainView;
 
 #[cfg(feature = "openapi")]
@@ -34,8 +34,8 @@ pub struct HostBody {
     #[cfg_attr(feature = "openapi", schema(value_type = Option<ShortText>))]
     pub zone: Option<SmolStr>,
     /// The results of the host's own checks, at most 64.
-    #[serde(default, skip_serializing_if = "Vec::is_empty")]
-    #[cfg_attr(feature = "openapi", schema(max_items = 64))]
+    #[serde(default, deserialize_with = "null_as_default", skip_serializing_if = "Vec::is_empty")]
+    #[cfg_attr(feature = "openapi", schema(max_items = 64, nullable))]
     pub checks: Vec<CheckBody>,
 }
 
@@ -46,12 +46,12 @@ pub struct HostBody {
 pub struct ExternalHostBody {
     #[cfg_attr(feature = "openapi", schema(value_type = Address))]
     pub address: SmolStr,
-    #[serde(default)]
-    #[cfg_attr(feature = "openapi", schema(value_type = Payload))]
+    #[serde(default, deserialize_with = "null_as_default")]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<Payload>))]
     pub payload: Base64,
     /// The results of the host's checks, at most 64.
-    #[serde(default)]
-    #[cfg_attr(feature = "openapi", schema(max_items = 64))]
+    #[serde(default, deserialize_with = "null_as_default")]
+    #[cfg_attr(feature = "openapi", schema(max_items = 64, nullable))]
     pub checks: Vec<CheckBody>,
 }
 

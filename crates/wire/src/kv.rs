@@ -11,10 +11,11 @@ use crate::schemas::SessionText;
 /// A key with its value.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize)]
 #[cfg_attr(feature = "openapi", derive(utoipa::ToSchema))]
-pub struct KeyView {
+pub struct KeyValueView {
     pub key: String,
-    /// Absent in a list with `values=false`.
+    /// In base64. Absent in a list with `values=false`.
     #[serde(skip_serializing_if = "Option::is_none")]
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<String>))]
     pub value: Option<Base64>,
     /// The size of the value in bytes.
     pub size: usize,

@@ -12,7 +12,7 @@ use crate::assignment::{SetShardView, WorkerLine};
 use crate::document::DocumentView;
 use crate::host::HostLine;
 use crate::instance::{InstanceView, OverrideView};
-use crate::kv::KeyView;
+use crate::kv::KeyValueView;
 use crate::lock::{ElectionView, LockView};
 use crate::session::SessionView;
 use crate::shard_set::ShardSetView;
@@ -75,7 +75,7 @@ lists! {
     /// A page of documents.
     DocumentList { documents: DocumentView }
     /// A page of keys.
-    KeyList { keys: KeyView }
+    KeyList { keys: KeyValueView }
     /// A page of shard sets.
     ShardSetList { shard_sets: ShardSetView }
     /// A page of the shards of one shard set, with their holders.

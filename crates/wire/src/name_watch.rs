@@ -6,19 +6,15 @@
 //! names, with an initial state for the added names.
 
 use roster_types::names::AppName;
-use serde::{Deserialize, Deserializer, Serialize};
+use serde::{Deserialize, Serialize};
 
-use crate::scalar::Integer;
+use crate::scalar::{Integer, null_as_default};
 
 #[cfg(feature = "openapi")]
 use crate::schemas::Name;
 
 /// Maximum number of names in one watch.
 pub const NAMES_MAX: usize = 12_000;
-
-fn null_as_empty<'de, D: Deserializer<'de>>(names: D) -> Result<Vec<AppName>, D::Error> {
-    Option::deserialize(names).map(Option::unwrap_or_default)
-}
 
 /// The request that opens a name watch.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
@@ -30,7 +26,7 @@ pub struct NameWatchBody {
     #[cfg_attr(feature = "openapi", schema(value_type = u64))]
     pub sequence: Integer<u64>,
     /// The names whose initial state the node should send.
-    #[serde(default, deserialize_with = "null_as_empty", skip_serializing_if = "Vec::is_empty")]
+    #[serde(default, deserialize_with = "null_as_default", skip_serializing_if = "Vec::is_empty")]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<Vec<Name>>))]
     pub add: Vec<AppName>,
     /// The names that the subscriber has loaded from an earlier watch.
@@ -63,10 +59,10 @@ pub struct NameChangeBody {
     #[cfg_attr(feature = "openapi", schema(value_type = u64))]
     pub sequence: Integer<u64>,
     /// The names to add, or to load again. This also applies to a name that is in `remove`.
-    #[serde(default, deserialize_with = "null_as_empty", skip_serializing_if = "Vec::is_empty")]
+    #[serde(default, deserialize_with = "null_as_default", skip_serializing_if = "Vec::is_empty")]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<Vec<Name>>))]
     pub add: Vec<AppName>,
-    #[serde(default, deserialize_with = "null_as_empty", skip_serializing_if = "Vec::is_empty")]
+    #[serde(default, deserialize_with = "null_as_default", skip_serializing_if = "Vec::is_empty")]
     #[cfg_attr(feature = "openapi", schema(value_type = Option<Vec<Name>>))]
     pub remove: Vec<AppName>,
 }

@@ -234,6 +234,13 @@ impl<'de> Deserialize<'de> for Hex {
     }
 }
 
+/// Deserializes an optional field for which null means the default.
+pub(crate) fn null_as_default<'de, D: Deserializer<'de>, T: Default + Deserialize<'de>>(
+    field: D,
+) -> Result<T, D::Error> {
+    Option::deserialize(field).map(Option::unwrap_or_default)
+}
+
 /// Deserializes a field as `Some` even if its value is null, so that null can be told apart from an
 /// absent field, which defaults to `None`.
 pub(crate) fn present<'de, T: Deserialize<'de>, D: Deserializer<'de>>(

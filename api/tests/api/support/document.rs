@@ -137,7 +137,7 @@ impl<'a> Operation<'a> {
 
 /// Returns true if a path matches a template.
 fn fits(template: &str, path: &str) -> bool {
-    if let Some(dir) = template.strip_suffix("{file}") {
+    if let Some(dir) = template.strip_suffix("{file}").or(template.strip_suffix("{key}")) {
         return path.len() > dir.len() && path.starts_with(dir);
     }
     let template = template.split('/');

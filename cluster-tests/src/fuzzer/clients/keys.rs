@@ -4,7 +4,7 @@
 use reqwest::Method;
 use roster_client::{Revision, new_idempotency_key};
 use roster_wire::consul::Indexes;
-use roster_wire::kv::KeyView;
+use roster_wire::kv::KeyValueView;
 use roster_wire::scalar::Base64;
 use serde_json::{Value, json};
 use tokio::time::sleep;
@@ -245,7 +245,7 @@ fn found(entry: &Value, indexes: Indexes) -> Found {
 }
 
 fn record(view: &Value) -> (Record, String) {
-    let view: KeyView = serde_json::from_value(view.clone()).expect("a key");
+    let view: KeyValueView = serde_json::from_value(view.clone()).expect("a key");
     let holder =
         view.session.zip(view.fencing_token).map(|(session, token)| (session.0.0, token.0));
     let value = format_key(view.created.0, view.revision.0, holder, &text(view.value));

@@ -27,11 +27,15 @@ impl FuzzClient {
         ids: impl Fn(&Value) -> Vec<String>,
     ) -> Option<()> {
         let known = self.checker.newest();
+        let omits_draining = request.path.starts_with("/v1/health/");
         let response = self.call(&request.header("accept", "application/json")).await.ok()?;
         let is_stale = response.consistency.as_deref() == Some("stale");
         self.checker.responded(app, if is_stale { 0 } else { known }, response.revision);
         let records = self.checker.records(response.revision)?;
-        let instances = records.keys().filter(|it| it.kind == "instance" && it.scope == app);
+        let listed =
+            records.iter().filter(|(_, value)| !(omits_draining && value.starts_with("draining,")));
+        let instances =
+            listed.map(|(it, _)| it).filter(|it| it.kind == "instance" && it.scope == app);
         let expected = BTreeSet::from_iter(instances.map(|it| it.id.clone()));
         let found = BTreeSet::from_iter(ids(&response.json()));
         assert_eq!(

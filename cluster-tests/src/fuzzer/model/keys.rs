@@ -1,6 +1,8 @@
 //! Models the key-value store: transactions (invariant S30), the holders of keys (S31), and sessions
 //! that depend on an agent (S32).
 
+use std::collections::BTreeSet;
+
 use super::{Condition, Model, Payer, Reply};
 
 #[derive(Clone, Debug)]
@@ -148,14 +150,13 @@ impl Model {
         self.keys.iter().filter(|(key, _)| is_wanted(key)).map(found).collect()
     }
 
-    /// Returns whether a transaction makes `author` pay for a key that it did not pay for before. A
-    /// holder can always release its key: all values in a run have the same size.
-    pub(super) fn gains_key(&self, operations: &[Operation], author: &Payer) -> bool {
-        operations.iter().any(|Operation { key, verb, .. }| match (verb, self.keys.get(key)) {
-            (Verb::Release(..), old) => old.is_none(),
-            (Verb::Put(_) | Verb::Acquire(..), old) => old.is_none_or(|it| it.payer != *author),
-            _ => false,
-        })
+    /// Returns the number of keys that a transaction would add to those that `author` pays for.
+    pub(super) fn keys_gained(&self, operations: &[Operation], author: &Payer) -> u64 {
+        let puts = operations
+            .iter()
+            .filter(|it| matches!(it.verb, Verb::Put(_) | Verb::Acquire(..) | Verb::Release(..)));
+        let is_new = |key: &&String| self.keys.get(*key).is_none_or(|it| it.payer != *author);
+        BTreeSet::from_iter(puts.map(|it| &it.key).filter(is_new)).len() as u64
     }
 
     pub(super) fn key_holders(&self) -> impl Iterator<Item = u64> {

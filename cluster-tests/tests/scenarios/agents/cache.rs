@@ -198,7 +198,7 @@ async fn identical_blocking_queries_are_coalesced_and_a_drain_lets_their_clients
     host.resolve("cart").await;
     let both = async { (change(1, "cart").await, change(1, "pay").await) };
     let (responses, (of_cart, of_pay)) = tokio::join!(block_on("/v1/health/service/pay"), both);
-    assert!(responses.iter().all(|it| it[0]["Checks"][0]["Status"] == "critical"));
+    assert!(responses.iter().all(|it| *it == json!([])));
     assert!(of_cart < SETTLES_IN && SETTLES_IN <= of_pay, "{of_cart:?} {of_pay:?}");
 
     cluster.client().at(1).register("all", "a", "1m").await.expect("registered");

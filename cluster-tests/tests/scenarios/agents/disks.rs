@@ -227,7 +227,7 @@ async fn a_file_from_a_newer_version_is_left_alone() {
     let (host, port) = start(&cluster).await;
     assert_eq!(register(&team(&cluster, &port, "A", "0s").await, "pay").await, 200);
     host.agent.stop_for_restart().await;
-    let newer = r#"{"format":2,"services":[{"service":{"name":"pay"}}]}"#;
+    let newer = r#"{"format":3,"services":[{"service":{"name":"pay"}}]}"#;
 
     let of_tenant = data_dir().join("tokens/team/services.json");
     fs::write(&of_tenant, newer).expect("written");

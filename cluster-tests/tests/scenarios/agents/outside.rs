@@ -1,5 +1,6 @@
 //! External services: they have no agent, and Consul's clients register them in the catalogue.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use cluster_tests::{apply, simulated};
@@ -18,16 +19,25 @@ impl Host {
 
     /// Returns the services of the node `rds`, each as `ID ADDRESS STATUS`.
     async fn outside(&self) -> Vec<String> {
-        let read = async |kind| {
-            self.port.at(0).get(&format!("/v1/{kind}/node/rds")).await.expect("a node").json()
+        let read = async |path: &str| {
+            self.port.at(0).get(&format!("/v1/{path}")).await.expect("a response").json()
         };
-        let node = read("catalog").await;
-        let checks = read("health").await;
-        let line = |check: &Value| {
-            let id = check["ServiceID"].as_str().expect("an id");
-            format!("{id} {} {}", node["Services"][id]["Address"], check["Status"]).replace('"', "")
-        };
-        let mut lines = Vec::from_iter(checks.as_array().expect("a list").iter().map(line));
+        let node = read("catalog/node/rds").await;
+        let services = Vec::from_iter(node["Services"].as_object().into_iter().flatten());
+        let mut lines = Vec::new();
+        for (id, service) in services {
+            let list = read(&format!(
+                "health/service/{}?consistent",
+                service["Service"].as_str().expect("a name")
+            ))
+            .await;
+            let entry = list.as_array().into_iter().flatten().find(|it| it["Service"]["ID"] == *id);
+            let mut checks =
+                entry.expect("it is listed")["Checks"].as_array().into_iter().flatten();
+            let status =
+                if checks.any(|it| it["Status"] == "critical") { "critical" } else { "passing" };
+            lines.push(format!("{id} {} {status}", service["Address"]).replace('"', ""));
+        }
         lines.sort();
         lines
     }
@@ -117,7 +127,7 @@ async fn a_wrong_request_to_the_catalogue_changes_nothing() {
             "register",
             json!({"Node": "rds", "Address": "10.0.0.7", "Check": {"Name": "a", "ServiceID": "x"}}),
         ),
-        ("register", json!({"Node": "empty", "Address": "10.0.0.7"})),
+        ("register", json!({"Node": "host-1", "Address": "10.0.0.7"})),
         (
             "register",
             json!({"Node": "host-1", "Address": "10.0.0.7", "Service": {"Service": "pay"}}),
@@ -142,7 +152,24 @@ async fn checks_that_several_agents_add_concurrently_are_all_retained() {
     };
     assert_eq!(join_all(hosts.iter().zip(["a", "b", "c"]).map(add)).await, [200; 3]);
     let checks = cluster.client().at(1).get("/v1/health/checks/db").await.expect("a list").json();
-    assert_eq!(checks[0]["Output"], "a; b; c");
+    let ids = checks.as_array().expect("a list").iter().filter_map(|it| it["CheckID"].as_str());
+    assert_eq!(BTreeSet::from_iter(ids), ["a", "b", "c"].into());
+}
+
+/// The calls of Terraform's `consul_node`, whose client always sends `ServiceID`.
+#[apply(simulated)]
+async fn a_node_without_services_stays_until_it_is_deregistered() {
+    let cluster = three_nodes().nodes(1).start().await;
+    let host = Host::start(&cluster, 1).await;
+    let address = async || {
+        host.port.at(0).get("/v1/catalog/node/rds").await.expect("a response").json()["Node"]["Address"].clone()
+    };
+    assert_eq!(host.catalog("register", on_rds("10.0.0.9", Value::Null)).await, 200);
+    assert_eq!(host.catalog("register", on_rds("10.0.0.9", json!({"Service": "db"}))).await, 200);
+    assert_eq!(host.catalog("deregister", json!({"Node": "rds", "ServiceID": "db"})).await, 200);
+    assert_eq!(address().await, "10.0.0.9");
+    assert_eq!(host.catalog("deregister", json!({"Node": "rds", "ServiceID": ""})).await, 200);
+    assert_eq!(address().await, Value::Null);
 }
 
 #[apply(simulated)]

@@ -164,7 +164,7 @@ async fn deregister(
                 }
             }
             // Consul would remove the whole node here, even if the cause is just an unset variable.
-            (None, None) if is_about_service && (!members.is_empty() || host.is_some()) => {
+            (None, None) if is_about_service && !members.is_empty() => {
                 return Err(bad_request(
                     "ServiceID is empty, so nothing was removed; leave the field out to remove all \
                      services of the node",

@@ -23,7 +23,7 @@ async fn a_ttl_check_is_critical_before_its_first_report_and_after_expiry_but_st
         local.put("check/update/service:pay:80", r#"{"Status":"warning","Output":"slow"}"#).await;
     }
     sleep(Duration::from_secs(14)).await;
-    assert_eq!(local.check("service:pay:80").await, "passing slow");
+    assert_eq!(local.check("service:pay:80").await, "warning slow");
     sleep(Duration::from_secs(600)).await;
     assert_eq!(local.check("service:pay:80").await, "critical no report within 15s");
     local.put("check/pass/service:pay:80", "").await;
@@ -114,8 +114,8 @@ async fn invalid_requests_are_rejected_with_a_reason_and_change_nothing() {
         (register, r#"{"Name":"filed"}"#, 403, "the agent's service files"),
         ("PUT /v1/agent/service/deregister/filed", "", 403, "the agent's service files"),
         ("PUT /v1/agent/service/maintenance/a?enable=true", "", 404, "Unknown service"),
-        ("GET /v1/kv/config?recurse", "", 500, "no key-value store"),
-        ("PUT /v1/session/create", "", 500, "no Consul sessions"),
+        ("GET /v1/kv/config?recurse", "", 500, "no Roster node is responding"),
+        ("PUT /v1/kv/", "", 400, "the key must not be empty"),
         ("GET /v1/tokens", "", 500, "does not serve this"),
         ("GET /v1/health/service/pay", "", 500, "no Roster node is responding"),
     ] {

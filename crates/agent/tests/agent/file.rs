@@ -74,11 +74,7 @@ fn several_paths_are_merged_and_consuls_own_settings_may_have_any_form() {
     let other = dir(&[("b", "[[service]]\nname = 'b'")]);
     let read = read(&[one.path(), &other.path().join("b")]).expect("they are valid");
     assert_eq!(Vec::from_iter(read.services.iter().map(|it| it.id())), ["a", "b"]);
-    let listed = [
-        "a.hcl:3: `enable_tag_override`",
-        "a.hcl:4: the weight `warning`",
-        "consul.hcl:1: this file",
-    ];
+    let listed = ["a.hcl:3: `enable_tag_override`", "consul.hcl:1: this file"];
     assert!(
         listed.iter().enumerate().all(|(at, it)| read.without_effect[at].contains(it)),
         "{read:?}"
@@ -158,14 +154,13 @@ fn ignored_settings_are_listed_without_their_values() {
     ]}"#;
     let read = read_dir(&dir(&[("agent.hcl", agent), ("web.json", web)])).expect("valid");
     assert_eq!(Vec::from_iter(read.services.iter().map(|it| (it.id(), it.port))), [("web", 2)]);
+    assert_eq!(Vec::from_iter(read.host_checks.iter().map(|it| it.id.as_deref())), [Some("disk")]);
     assert_eq!(
         read.without_effect,
         [
             "agent.hcl:1: `datacenter` has no effect: use --datacenter on the nodes instead",
             "agent.hcl:2: `retry_join` has no effect: use --endpoint instead",
             "agent.hcl:3: `acl` has no effect: only services and checks are read",
-            "agent.hcl:6: a check without `service_id` has no effect: Roster has no \
-             node-level checks; give each service its own check",
             "web.json:2: `port` has no effect: the key appears again later, and the last value wins",
             "web.json:4: `token` has no effect: Roster has no equivalent",
             "web.json:5: `connect` has no effect: Roster has no service mesh",

@@ -9,7 +9,7 @@ use futures::{StreamExt, stream};
 use roster_client::{Call, Client, Error, Revision, WatchRequest, path};
 use roster_registry::limits::VALUE_BYTES_MAX;
 use roster_registry::names::KeyName;
-use roster_wire::kv::{KeyChanged, KeyView, KeysDeleted};
+use roster_wire::kv::{KeyChanged, KeyValueView, KeysDeleted};
 use roster_wire::list::KeyList;
 use roster_wire::query::{KeyListParams, KeyPrefixParams, PutKeyParams};
 use roster_wire::scalar::Base64;
@@ -208,16 +208,16 @@ fn put_call(key: &KeyName, value: Vec<u8>, flags: Option<u64>) -> Result<Call, E
     Ok(Call::put(key_path(key)?).params(&params)?.bytes(value.into()))
 }
 
-fn source(target: &Target, call: Call) -> Source<'_, KeyView> {
+fn source(target: &Target, call: Call) -> Source<'_, KeyValueView> {
     Source { target, call, columns: COLUMNS, row, name }
 }
 
-fn name(view: &KeyView) -> String {
+fn name(view: &KeyValueView) -> String {
     view.key.clone()
 }
 
-fn row(table: &mut Table, view: &KeyView) {
-    let KeyView { key, size, session, flags, by, changed_at, revision, .. } = view;
+fn row(table: &mut Table, view: &KeyValueView) {
+    let KeyValueView { key, size, session, flags, by, changed_at, revision, .. } = view;
     table.row(&[
         key,
         size,
@@ -249,7 +249,7 @@ impl Get {
                 Output::Json => print_json(&String::from_utf8_lossy(&response.body)),
                 Output::Name => print_name(self.key.as_str()),
                 Output::Table | Output::Wide => {
-                    print_value(&response.json::<KeyView>()?.value.unwrap_or_default().0)
+                    print_value(&response.json::<KeyValueView>()?.value.unwrap_or_default().0)
                 }
             }
         };
@@ -298,7 +298,8 @@ impl Delete {
         let prefix = self.prefix.as_ref().map_or("", KeyName::as_str);
         if !self.yes {
             let mut names = Vec::new();
-            let add = |_: &_, page: Vec<KeyView>| names.extend(page.into_iter().map(|it| it.key));
+            let add =
+                |_: &_, page: Vec<KeyValueView>| names.extend(page.into_iter().map(|it| it.key));
             each_page::<KeyList>(
                 &self.target.client()?,
                 &list_call(Some(prefix), false)?,
@@ -323,13 +324,13 @@ impl Delete {
 impl Export {
     async fn run(self) -> Result<(), CommandError> {
         let client = self.connection.connection()?.client()?;
-        let exported = |it: KeyView| Exported {
+        let exported = |it: KeyValueView| Exported {
             key: it.key,
             flags: it.flags.0,
             value: it.value.unwrap_or_default(),
         };
         let mut all = Vec::new();
-        let add = |_: &_, page: Vec<KeyView>| all.extend(page.into_iter().map(exported));
+        let add = |_: &_, page: Vec<KeyValueView>| all.extend(page.into_iter().map(exported));
         each_page::<KeyList>(&client, &list_call(self.prefix.as_deref(), true)?, name, None, add)
             .await?;
         print(&serde_json::to_string_pretty(&all).map_err(CommandError::failed)?)

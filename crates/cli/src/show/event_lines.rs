@@ -6,7 +6,7 @@ use roster_client::{Action, Event, RingDescription};
 use roster_wire::app::AppView;
 use roster_wire::event::{AssignmentView, GrantedView};
 use roster_wire::instance::InstanceView;
-use roster_wire::kv::KeyView;
+use roster_wire::kv::KeyValueView;
 use roster_wire::lock::{LockMode, LockRequestView};
 use roster_wire::shard::ShardView;
 use unicode_width::UnicodeWidthStr;
@@ -67,7 +67,7 @@ fn details(event: &Event) -> String {
         ("instance", _) => event.value_as().as_ref().map(instance_details),
         ("shard", _) => event.value_as().as_ref().and_then(shard_details),
         ("ring", _) => event.value_as().as_ref().map(ring_details),
-        ("key", _) => event.value_as().map(|key: KeyView| match key.session {
+        ("key", _) => event.value_as().map(|key: KeyValueView| match key.session {
             Some(session) => format!("size={}  session={session}", key.size),
             None => format!("size={}", key.size),
         }),

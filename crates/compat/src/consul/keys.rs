@@ -33,7 +33,7 @@ use crate::discovery::{array, push_item};
 
 #[cfg(feature = "openapi")]
 use {
-    super::parameters::{ConsulPoll, FAILED, HowToDelete, HowToRead, HowToWrite, WhichKey},
+    super::parameters::{ConsulPoll, Failed, HowToDelete, HowToRead, HowToWrite, WhichKey},
     roster_api::openapi::rejections::{
         FORBIDDEN, INVALID, KEY_REUSED, MALFORMED, NEEDS_UPGRADE, Rejected, TOO_LARGE,
         UNAUTHENTICATED,
@@ -68,8 +68,8 @@ pub(super) struct KeyEntry<'a> {
     lock_index: u64,
     key: &'a str,
     flags: u64,
-    /// Null if the value is empty.
-    #[cfg_attr(feature = "openapi", schema(required))]
+    /// In base64, or null if the value is empty.
+    #[cfg_attr(feature = "openapi", schema(value_type = Option<String>, required))]
     value: Option<Base64>,
     /// The session that holds the key.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -189,7 +189,7 @@ enum Form {
     responses(
         (status = 200, description = "The keys, or their names.", body = Value),
         (status = 404, description = "There is no key."),
-        (status = 500, description = FAILED),
+        Failed,
         Rejected::<{ DENIED }>,
     ),
 ))]
@@ -211,7 +211,7 @@ async fn read_all(api: Api, request: KeyRequest, query: ConsulQuery) -> HandlerR
             content((Value = "application/json"), (AnyBytes = "application/octet-stream")),
         ),
         (status = 404, description = "There is no such key."),
-        (status = 500, description = FAILED),
+        Failed,
         Rejected::<{ DENIED }>,
     ),
 ))]
@@ -287,7 +287,7 @@ fn cut<'a>(key: &'a str, prefix_bytes: usize, separator: &str) -> &'a str {
     request_body(content = Option<AnyBytes>, content_type = "application/octet-stream"),
     responses(
         (status = 200, description = "Whether the key was written.", body = bool, content_type = "application/json"),
-        (status = 500, description = FAILED),
+        Failed,
         Rejected::<{ NOT_WRITTEN }>,
     ),
 ))]
@@ -322,7 +322,7 @@ async fn put(api: Api, request: KeyRequest, _: ConsulQuery, content: Content) ->
     params(HowToDelete),
     responses(
         (status = 200, description = "True.", body = bool, content_type = "application/json"),
-        (status = 500, description = FAILED),
+        Failed,
         Rejected::<{ NOT_WRITTEN }>,
     ),
 ))]
@@ -344,7 +344,7 @@ async fn delete_all(
     params(WhichKey, HowToDelete),
     responses(
         (status = 200, description = "False if `cas` does not match.", body = bool, content_type = "application/json"),
-        (status = 500, description = FAILED),
+        Failed,
         Rejected::<{ NOT_WRITTEN }>,
     ),
 ))]

@@ -1,8 +1,12 @@
 //! Describes the request parameters of the Consul API for the OpenAPI document.
 
+use std::collections::BTreeMap;
+
 use roster_api::openapi::parameters::{path, query, reference, several, text};
 use roster_wire::scalar::Millis;
 use roster_wire::schemas::{Name, Number, ShortText};
+use utoipa::openapi::{Content, Ref, RefOr, Response, ResponseBuilder};
+use utoipa::{IntoResponses, PartialSchema};
 
 roster_api::parameters! {
     /// The parameters of a Consul blocking query.
@@ -57,5 +61,19 @@ roster_api::parameters! {
 }
 
 /// The response to a temporary failure on the routes for keys and sessions.
-pub(super) const FAILED: &str = "A temporary failure, with a problem document, or a session that \
-    cannot be used, with a message. Consul's clients retry only this status.";
+pub(super) struct Failed;
+
+impl IntoResponses for Failed {
+    fn responses() -> BTreeMap<String, RefOr<Response>> {
+        let description = "A temporary failure, with a problem document, or a session that cannot be \
+                           used, with a message. Consul's clients retry only this status.";
+        let response = ResponseBuilder::new()
+            .description(description)
+            .content(
+                "application/problem+json",
+                Content::new(Some(Ref::from_schema_name("Problem"))),
+            )
+            .content("text/plain", Content::new(Some(String::schema())));
+        [("500".into(), response.into())].into()
+    }
+}

@@ -40,7 +40,7 @@ use crate::discovery::{array, push_item};
 #[cfg(feature = "openapi")]
 use {
     super::keys::{DENIED, NOT_WRITTEN},
-    super::parameters::{ConsulPoll, DefaultNode, FAILED, WhichSession},
+    super::parameters::{ConsulPoll, DefaultNode, Failed, WhichSession},
     roster_api::openapi::rejections::Rejected,
 };
 
@@ -310,7 +310,7 @@ impl<'a> SessionEntry<'a> {
     request_body(content = Option<Object>, example = json!({"Name": "db-1", "TTL": "15s"})),
     responses(
         (status = 200, description = "The session was created.", body = SessionCreated),
-        (status = 500, description = FAILED),
+        Failed,
         Rejected::<{ NOT_WRITTEN }>,
     ),
 ))]
@@ -350,7 +350,7 @@ async fn create(api: Api, uri: Uri, _: ConsulQuery, content: Content) -> Handler
     responses(
         (status = 200, description = "The session, in a list.", body = Vec<SessionEntry>),
         (status = 404, description = "The session has ended.", body = String),
-        (status = 500, description = FAILED),
+        Failed,
         Rejected::<{ DENIED }>,
     ),
 ))]
@@ -378,7 +378,7 @@ async fn renew(api: Api, SessionInPath(id): SessionInPath, _: ConsulQuery) -> Ha
     params(WhichSession),
     responses(
         (status = 200, description = "True, also if there was no such session.", body = bool, content_type = "application/json"),
-        (status = 500, description = FAILED),
+        Failed,
         Rejected::<{ DENIED }>,
     ),
 ))]
@@ -409,7 +409,7 @@ fn visible(api: &Api) -> Result<impl Fn(&Session) -> bool + use<>, ApiError> {
     params(WhichSession, ConsulPoll),
     responses(
         (status = 200, description = "A list with the session, or an empty one.", body = Vec<SessionEntry>),
-        (status = 500, description = FAILED),
+        Failed,
         Rejected::<{ DENIED }>,
     ),
 ))]
@@ -444,7 +444,7 @@ async fn info(api: Api, SessionInPath(id): SessionInPath, query: ConsulQuery) ->
     params(ConsulPoll),
     responses(
         (status = 200, description = "The sessions.", body = Vec<SessionEntry>),
-        (status = 500, description = FAILED),
+        Failed,
         Rejected::<{ DENIED }>,
     ),
 ))]
@@ -461,7 +461,7 @@ async fn list(api: Api, query: ConsulQuery) -> HandlerResult {
     params(Host, ConsulPoll),
     responses(
         (status = 200, description = "The sessions.", body = Vec<SessionEntry>),
-        (status = 500, description = FAILED),
+        Failed,
         Rejected::<{ DENIED }>,
     ),
 ))]

@@ -25,7 +25,8 @@ use super::{body, sessions};
 
 #[cfg(feature = "openapi")]
 use {
-    super::keys::NOT_WRITTEN, super::parameters::FAILED, roster_api::openapi::rejections::Rejected,
+    super::keys::NOT_WRITTEN, super::parameters::Failed, roster_api::error::ProblemDocument,
+    roster_api::openapi::rejections::Rejected,
 };
 
 /// Maximum size of a request's body. Base64 makes the largest transaction a third larger.
@@ -85,9 +86,13 @@ struct OperationError {
     request_body(content = Vec<Object>, example = json!([{"KV": {"Verb": "set", "Key": "a", "Value": "MQ=="}}])),
     responses(
         (status = 200, description = "All operations were applied.", body = TransactionResult),
-        (status = 500, description = FAILED),
+        Failed,
         Rejected::<{ NOT_WRITTEN & !roster_api::openapi::rejections::NEEDS_UPGRADE }>,
-        (status = 409, description = "An operation failed, or the cluster version is too old. Nothing has changed."),
+        (
+            status = 409,
+            description = "An operation failed, or the cluster version is too old. Nothing has changed.",
+            content((TransactionResult = "application/json"), (ProblemDocument = "application/problem+json")),
+        ),
     ),
 ))]
 async fn transact(api: Api, query: ConsulQuery, content: Content) -> HandlerResult {

@@ -18,7 +18,7 @@ use crate::access::Level;
 use crate::command::{AppPolicy, BatchItem, Command, OverrideState, Patch, Register, Rejection};
 use crate::health::CheckResult;
 use crate::instance_profile::PackedProfile;
-use crate::kv::{Entry, Hold, KeyOperation};
+use crate::kv::{Entry, KeyOperation};
 use crate::limits::{IDEMPOTENCY_BYTES_COUNTED_MIN, TTL_MS_PERSISTENT};
 use crate::lock::LockRequest;
 use crate::names::{
@@ -180,6 +180,8 @@ impl Usage {
 #[derive(Clone, Copy, Default)]
 struct Growth<'a> {
     adds_object: bool,
+    /// The number of added objects beyond the first.
+    further_objects: u64,
     adds_bytes: bool,
     adds_shard_set: bool,
     /// The session that the new data is attached to. The data counts towards the quota of the token
@@ -296,7 +298,7 @@ impl Catalog {
                 self.check_quota(name, Quota::ShardSets, used.shard_sets)?;
             }
             if growth.adds_object {
-                self.check_quota(name, Quota::Objects, used.objects)?;
+                self.check_quota(name, Quota::Objects, used.objects + growth.further_objects)?;
             }
             self.check_quota(name, Quota::Bytes, used.bytes)?;
         }
@@ -400,17 +402,17 @@ impl Catalog {
                 replacing(old, c.external.bytes())
             }
             Command::Transact(c) => {
-                let growths = c.operations.iter().filter_map(|operation| {
-                    let KeyOperation::Put(put) = operation else { return None };
+                let mut new_keys = BTreeSet::new();
+                let mut adds_bytes = false;
+                for operation in &c.operations {
+                    let KeyOperation::Put(put) = operation else { continue };
                     let old = self.key(&put.key).map(|old| (&old.token, old.value.0.len()));
-                    let is_smaller = old.is_some_and(|(_, bytes)| put.value.0.len() <= bytes);
-                    // A holder can always let go, whoever has written the key last.
-                    let is_exempt = matches!(put.hold, Hold::Release(_)) && is_smaller;
-                    (!is_exempt).then(|| replacing(old, put.value.0.len()))
-                });
-                growths.fold(Growth::default(), |all, one| {
-                    Growth::of(all.adds_object || one.adds_object, all.adds_bytes || one.adds_bytes)
-                })
+                    let growth = replacing(old, put.value.0.len());
+                    new_keys.extend(growth.adds_object.then_some(&put.key));
+                    adds_bytes |= growth.adds_bytes;
+                }
+                let further_objects = new_keys.len().saturating_sub(1) as u64;
+                Growth { further_objects, ..Growth::of(!new_keys.is_empty(), adds_bytes) }
             }
             Command::DrainHost(c) => {
                 let old = self.host_drain(&c.host).map(|old| (&old.token, old.reason.len()));

@@ -16,7 +16,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 use serde_bytes::{ByteBuf, Bytes};
 
 use super::{PackedProfile, Rare, Reader, Shape};
-use crate::health::Health;
+use crate::health::{CheckResult, Health};
 
 /// Minimum number of tuple elements in an encoded [`PackedProfile`]. The required elements are a
 /// string with the fields that many instances share, a string with the per-instance fields, and the
@@ -30,6 +30,10 @@ impl Serialize for PackedProfile {
         let Health { status, detail } = self.health();
         let health = (status, detail);
         if let Some(checks) = self.checks() {
+            let checks = Vec::from_iter(checks.iter().map(|check| {
+                let CheckResult { id, name, kind, status, notes, output, is_of_host } = check;
+                (id, name, kind, status, notes, output, is_of_host)
+            }));
             return (shape, own, payload, health, self.aliases(), self.tags(), checks)
                 .serialize(serializer);
         }

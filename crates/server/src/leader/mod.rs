@@ -697,7 +697,7 @@ mod tests {
     use roster_api::registry::HeartbeatTarget;
     use roster_registry::command::{CLUSTER_VERSION, Command, OpenSession, RaiseClusterVersion};
     use roster_registry::events::Change;
-    use roster_registry::limits::{COMMAND_BYTES_MAX, TTL_MS_MAX};
+    use roster_registry::limits::{COMMAND_BYTES_MAX, TRANSACTION_BYTES_MAX, TTL_MS_MAX};
     use roster_registry::version::Version;
     use roster_storage::disk::{Disk, LogOptions};
     use roster_storage::raft_types::PeerNode;
@@ -890,12 +890,18 @@ mod tests {
             }))
         };
         let raw = |bytes: Vec<u8>| EncodedCommand::from_bytes(bytes.into());
+        let name = "s".repeat(COMMAND_BYTES_MAX).into();
+        let oversized = Command::OpenSession(OpenSession { name, ..OpenSession::default() });
         let upgrade = Command::RaiseClusterVersion(RaiseClusterVersion {
             cluster_version: CLUSTER_VERSION + 1,
         });
         for (command, reason) in [
             (raw(b"\x01no command".to_vec()), "cannot be read"),
-            (raw(vec![1; COMMAND_BYTES_MAX + 1]), "the limit is"),
+            (raw(vec![1; TRANSACTION_BYTES_MAX + 1]), "the limit is"),
+            (
+                raw([&[1], &rmp_serde::to_vec_named(&oversized).expect("encodes")[..]].concat()),
+                "the limit is",
+            ),
             (encoded(upgrade), "the cluster version is"),
             (open(Some(TTL_MS_MAX + 1)), "a TTL"),
         ] {

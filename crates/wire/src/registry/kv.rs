@@ -1,10 +1,10 @@
 use roster_registry::kv::Entry;
 use roster_types::names::KeyName;
 
-use crate::kv::KeyView;
+use crate::kv::KeyValueView;
 use crate::scalar::{Base64, Moment, Text};
 
-impl KeyView {
+impl KeyValueView {
     pub fn new(key: &KeyName, entry: &Entry) -> Self {
         Self { value: Some(Base64(entry.value.0.to_vec())), ..Self::without_value(key, entry) }
     }
