@@ -21,6 +21,9 @@ async fn keys_are_written_watched_and_deleted() {
     assert_eq!(kv("put pay/retries 2 --if-revision 1").await.code, Some(4));
     assert_eq!(kv("get pay/retries").await.out, "-1");
 
+    kv("put pay/retries -").await;
+    assert_eq!(kv("get pay/retries").await.out, "", "standard input is empty");
+
     let unconfirmed = kv("delete --prefix pay/").await;
     assert!(unconfirmed.error.contains("delete 1 key (pay/retries)"), "{unconfirmed:?}");
     assert!(kv("delete --prefix pay/ --yes").await.out.starts_with("deleted 1 key"));

@@ -233,3 +233,22 @@ async fn a_temporary_failure_is_500_on_the_routes_of_consul_only() {
     *server.registry.fail.lock() = Some(Unavailable::NoLeader("an election".into()));
     assert_eq!(statuses().await, [503, 500, 500, 500]);
 }
+
+#[tokio::test(start_paused = true)]
+async fn lock_delays_count_against_the_quota_of_their_token() {
+    let server = upgraded(secured()).await;
+    let token = token_string("small", "s");
+    let body =
+        json!({"grants": ["write-keys *"], "quotas": {"bytes": 20_000}, "sha256": digest(&token)});
+    server.as_admin("PUT /v1/tokens/small", body).await;
+    for number in 0..20 {
+        let options = r#"{"Behavior": "delete", "LockDelay": "60s"}"#;
+        let created = server.call_as(&token, "PUT /v1/session/create", options).await.json();
+        let Some(id) = created["ID"].as_str() else {
+            return assert_eq!(created["code"], "rate-limited");
+        };
+        server.call_as(&token, &format!("PUT /v1/kv/{number:01000}?acquire={id}"), "").await;
+        server.call_as(&token, &format!("PUT /v1/session/destroy/{id}"), "").await;
+    }
+    panic!("the token has left 20 keys of 1 KB in their lock delay");
+}

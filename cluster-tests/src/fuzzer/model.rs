@@ -58,8 +58,8 @@ pub struct Model {
     pub overrides: OrdMap<Key, Override>,
     pub locks: OrdMap<Lock, Vec<Request>>,
     pub keys: OrdMap<String, StoredKey>,
-    /// The time until which each key cannot be acquired.
-    lock_delays: OrdMap<String, u64>,
+    /// The time until which each key cannot be acquired, and the token of its last holder.
+    lock_delays: OrdMap<String, (u64, Payer)>,
     pub tokens: OrdMap<String, Token>,
     shard_sets: OrdMap<String, ShardSet>,
     host_drains: OrdMap<String, Payer>,
@@ -697,7 +697,9 @@ impl Model {
         let gaining = match write {
             Write::BeyondBytes { token, may_join } => {
                 let payer = Some(token.clone());
-                let is_full = has_few_bytes(&payer) && (*may_join || self.objects_of(&payer) > 0);
+                let has_lock_delay = self.lock_delays.values().any(|(_, it)| *it == payer);
+                let is_full = has_few_bytes(&payer)
+                    && (*may_join || has_lock_delay || self.objects_of(&payer) > 0);
                 return if is_full { Err(Code::RateLimited) } else { Ok(()) };
             }
             Write::PutShardSet { set, .. } if !self.shard_sets.contains_key(set) => {

@@ -18,6 +18,7 @@ mod routes;
 mod services;
 mod shared_reads;
 mod tenants;
+mod uploads;
 mod views;
 
 use std::net::{IpAddr, SocketAddr};

@@ -497,10 +497,17 @@ impl Host {
 
     /// Returns the published results of the host's checks, including the inherited ones.
     pub fn readings_for_services(&self) -> Vec<Reading> {
-        let inherited = self.inherited.readings.iter();
-        let inherited =
-            inherited.filter(|it| !self.host_checks.contains_key(it.result.id.as_str()));
-        self.published.report.checks.iter().chain(inherited).cloned().collect()
+        let inherited = &self.inherited.readings;
+        // A tenant must not hide a check of the host by using its id.
+        let is_own = |own: &&Reading| inherited.iter().all(|it| it.result.id != own.result.id);
+        self.published
+            .report
+            .checks
+            .iter()
+            .filter(is_own)
+            .chain(inherited.iter())
+            .cloned()
+            .collect()
     }
 
     /// Returns the time of the next scheduled action, which is either a delayed health change or an

@@ -53,6 +53,15 @@ pub struct Holder {
     pub fencing_token: Revision,
 }
 
+/// The time for which a key cannot be acquired, because its holder's session has ended.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct LockDelay {
+    /// The cluster time at which the delay ends.
+    pub until_ms: u64,
+    /// The session's token, whose quota of bytes the delay counts against.
+    pub token: Option<TokenName>,
+}
+
 impl Entry {
     /// Returns the session that holds the key.
     pub fn session(&self) -> Option<SessionId> {

@@ -19,7 +19,7 @@ use crate::eviction::{EvictionMode, Scope, SelfPreservation};
 use crate::health::CheckResult;
 pub use crate::health::State;
 use crate::instance_profile::{PackedProfile, Shapes};
-use crate::kv::Entry;
+use crate::kv::{Entry, LockDelay};
 use crate::limits::{
     FOREIGN_TTL_MS_MAX, IMPLICIT_APP_EMPTY_MS, SESSION_ATTACHMENTS_MAX, TTL_MS_PERSISTENT,
 };
@@ -694,10 +694,9 @@ pub enum Record {
     },
     /// The revision at which the tombstones were last dropped.
     KeysCompacted(Revision),
-    /// A key that cannot be acquired until this cluster time.
     LockDelay {
         key: KeyName,
-        until_ms: u64,
+        value: LockDelay,
     },
 }
 
@@ -1016,7 +1015,7 @@ impl StateHash {
             Record::Key { key, value } => self.add(kind::KEY, key, value),
             Record::Tombstone { key, revision } => self.add(kind::TOMBSTONE, key, revision),
             Record::KeysCompacted(revision) => self.add(kind::KEYS_COMPACTED, &(), revision),
-            Record::LockDelay { key, until_ms } => self.add(kind::LOCK_DELAY, key, until_ms),
+            Record::LockDelay { key, value } => self.add(kind::LOCK_DELAY, key, value),
             Record::CachedResponse { key, part, value } => {
                 self.add(kind::CACHED_RESPONSE, &(key, part), value);
             }

@@ -124,7 +124,7 @@ impl Model {
             Verb::Acquire(session, value) => {
                 self.may_attach(*session, false, author).ok()?;
                 let is_delayed =
-                    self.lock_delays.get(key).is_some_and(|until| *until > self.time_ms);
+                    self.lock_delays.get(key).is_some_and(|(until, _)| *until > self.time_ms);
                 if holder.is_some() || is_delayed || self.grace_until_ms.is_some() {
                     return None;
                 }
@@ -173,7 +173,8 @@ impl Model {
             self.keys.remove(&key);
             let Some(options) = &options else { continue };
             if options.lock_delay_ms > 0 {
-                self.lock_delays.insert(key.clone(), self.time_ms + options.lock_delay_ms);
+                let delay = (self.time_ms + options.lock_delay_ms, self.payer_of(session));
+                self.lock_delays.insert(key.clone(), delay);
             }
             if options.keeps_keys {
                 self.keys.insert(key, StoredKey { holder: None, revision: self.revision, ..it });

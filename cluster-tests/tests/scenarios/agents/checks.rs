@@ -9,6 +9,7 @@ use cluster_tests::{apply, simulated};
 use serde_json::{Value, json};
 use tokio::time::sleep;
 
+use super::tenants::{register, secured, start, team};
 use super::{Host, RECOVERS_WITHIN, lasting, until_listed};
 use crate::three_nodes;
 
@@ -164,4 +165,18 @@ async fn a_client_that_ignores_health_no_longer_sees_a_drained_instance() {
     for path in ["/v1/health/service/pay", "/v1/catalog/service/pay"] {
         assert_eq!(nodes(path).await, Some(1), "{path}");
     }
+}
+
+#[apply(simulated)]
+async fn a_caller_with_a_token_cannot_hide_a_check_of_the_host() {
+    let cluster = secured().await;
+    let (host, port) = start(&cluster).await;
+    let caller = team(&cluster, &port, "A", "0s").await;
+    assert_eq!(register(&caller, "pay").await, 200);
+    host.put("check/register", json!({"Name": "disk", "TTL": "1h"})).await;
+    host.put("check/fail/disk", Value::Null).await;
+    let passing = json!({"Name": "disk", "TTL": "1h", "Status": "passing"});
+    caller.at(0).put("/v1/agent/check/register", &passing).await.expect("it is taken");
+    sleep(RECOVERS_WITHIN).await;
+    until_listed(&cluster, Duration::ZERO, &["pay@host-1 unhealthy"]).await;
 }

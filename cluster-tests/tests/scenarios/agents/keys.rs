@@ -7,6 +7,7 @@ use cluster_tests::cluster::Cluster;
 use cluster_tests::wait::{holds_throughout, until};
 use cluster_tests::{apply, simulated};
 use futures::future::join_all;
+use reqwest::Method;
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
@@ -212,4 +213,44 @@ async fn a_caller_reaches_only_the_keys_of_its_own_token() {
         if status == 403 { Ok(()) } else { Err(status) }
     })
     .await;
+}
+
+#[apply(simulated)]
+async fn an_idle_caller_keeps_a_session_that_depends_on_the_agent() {
+    let cluster = secured().await;
+    let (_host, port) = start(&cluster).await;
+    let token = put_secret(&cluster, "db", "A", json!({"grants": ["write-keys *"]})).await;
+    let caller = port.with_token(Some(token));
+    let session =
+        caller.at(0).put("/v1/session/create", &()).await.expect("a session").json()["ID"].take();
+    let acquire = format!("/v1/kv/leader?acquire={}", session.as_str().expect("an id"));
+    caller.at(0).put(&acquire, &1).await.expect("a response");
+    sleep(Duration::from_mins(16)).await;
+    assert_eq!(is_held(&cluster).await, Ok(()));
+}
+
+#[apply(simulated)]
+async fn unfinished_large_requests_delay_only_other_large_ones_and_time_out() {
+    let cluster = three_nodes().nodes(1).start().await;
+    let host = Host::start(&cluster, 0).await;
+    let port = host.port.with_timeout(Duration::from_secs(600));
+    let at = port.at(0);
+    let unfinished = |_| {
+        let body =
+            reqwest::Body::wrap_stream(futures::stream::pending::<std::io::Result<Vec<u8>>>());
+        at.send(at.request(Method::PUT, "/v1/kv/a").body(body))
+    };
+    let others = async {
+        sleep(Duration::from_secs(30)).await;
+        let mut seconds = Vec::new();
+        for bytes in [100, 100_000] {
+            let began = Instant::now();
+            at.put("/v1/kv/b", &"x".repeat(bytes)).await.expect("it is written");
+            seconds.push(began.elapsed().as_secs_f32().round());
+        }
+        seconds
+    };
+    let (responses, seconds) = tokio::join!(join_all((0..40).map(unfinished)), others);
+    assert_eq!(seconds, [0.0, 30.0]);
+    assert!(responses.into_iter().all(|response| status(response) == 500));
 }

@@ -14,16 +14,13 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use axum::Router;
-use axum::body::Body;
-use axum::extract::{Path, State};
+use axum::extract::{DefaultBodyLimit, Path, State};
 use axum::response::{IntoResponse, Response};
 use axum::routing::{get, put};
 use bytes::Bytes;
 use http::header::CONTENT_TYPE;
 use http::{HeaderMap, Method, StatusCode, Uri};
-use http_body_util::BodyExt;
 use roster_client::{ApiResponse, Call, Client, Code, Error, new_idempotency_key, path};
-use roster_registry::limits::VALUE_BYTES_MAX;
 use roster_util::limit_use::LimitUse;
 use roster_util::single_flight::SingleFlight;
 use roster_wire::consul::{INDEX, KNOWN_LEADER, LAST_CONTACT, Query};
@@ -58,13 +55,6 @@ const ROUND_MIN: Duration = Duration::from_secs(1);
 /// Maximum number of different queries that block on the nodes, each with a connection of its own.
 /// Further queries read their keys once per [`ROUND_MIN`] instead.
 const KEY_POLLS_MAX: usize = 1_024;
-
-/// Maximum size of a request's body. It has room for the largest value in base64.
-const KEY_BODY_BYTES_MAX: usize = 2 * VALUE_BYTES_MAX;
-
-/// Size up to which a rejected body is still read. A client that cannot finish sending reports a
-/// broken connection instead of the rejection.
-const DISCARDED_BYTES_MAX: usize = 64 * 1024 * 1024;
 
 /// The parameters that are forwarded. The agent handles the others itself, or ignores them.
 const FORWARDED: [&str; 8] =
@@ -120,6 +110,8 @@ pub(super) fn router(agent: &Agent, outbox: Arc<Outbox>) -> Router {
         .route("/v1/session/info/{id}", get(read))
         .route("/v1/session/node/{*name}", get(read))
         .route("/v1/session/list", get(read))
+        // `Uploads` has already limited the body.
+        .layer(DefaultBodyLimit::disable())
         .with_state(keys)
 }
 
@@ -160,7 +152,7 @@ async fn write(
     name: Option<Path<String>>,
     method: Method,
     uri: Uri,
-    body: Body,
+    body: Bytes,
 ) -> Result<Response, Rejection> {
     let (_, target) = keys.target(&uri, name).await?;
     let call = if method == Method::DELETE { Call::delete } else { Call::put };
@@ -170,7 +162,7 @@ async fn write(
 async fn create_session(
     State(keys): State<Arc<Keys>>,
     uri: Uri,
-    body: Body,
+    body: Bytes,
 ) -> Result<Response, Rejection> {
     let (_, target) = keys.target(&uri, None).await?;
     // The session may depend on this agent's session, or on a check that was just registered.
@@ -178,27 +170,12 @@ async fn create_session(
     keys.write(&target, Call::put(target.url.clone()).query("node", &keys.host_name), body).await
 }
 
-/// Reads a request's body.
-async fn read_body(mut body: Body) -> Result<Bytes, Rejection> {
-    let mut bytes = Vec::new();
-    let mut total = 0;
-    while total <= DISCARDED_BYTES_MAX
-        && let Some(frame) = body.frame().await
-    {
-        let frame = frame.map_err(|why| bad_request(format!("the body is incomplete: {why}")))?;
-        let data = frame.into_data().unwrap_or_default();
-        total += data.len();
-        if total <= KEY_BODY_BYTES_MAX {
-            bytes.extend_from_slice(&data);
-        }
-    }
-    if total > KEY_BODY_BYTES_MAX {
-        // OpenTofu looks for the words "too large", and then splits its state.
-        let why =
-            format!("the body is too large: a value may have at most {VALUE_BYTES_MAX} bytes\n");
-        return Err((StatusCode::PAYLOAD_TOO_LARGE, why));
-    }
-    Ok(bytes.into())
+/// Returns false if the agent's token certainly has no session on this host.
+pub(super) async fn may_have_sessions(agent: &Agent) -> bool {
+    let Ok(url) = path(&["v1", "session", "node", &agent.settings().name]) else { return false };
+    let response = agent.client().send(Call::get(url).relayed().without_retries()).await;
+    // A node of version 0.1 responds with 500.
+    !response.is_ok_and(|it| it.status != StatusCode::OK || it.body == "[]")
 }
 
 fn index_of(response: &ApiResponse) -> Option<u64> {
@@ -243,13 +220,13 @@ impl Keys {
         Ok((query, Target { dc_index, url }))
     }
 
-    async fn write(&self, target: &Target, call: Call, body: Body) -> Result<Response, Rejection> {
+    async fn write(&self, target: &Target, call: Call, body: Bytes) -> Result<Response, Rejection> {
         if target.dc_index != HOME {
             return Err(bad_request(
                 "the agent cannot write to other datacenters; use an agent there",
             ));
         }
-        let call = call.bytes(read_body(body).await?).relayed();
+        let call = call.bytes(body).relayed();
         let call = call.idempotency_key(&new_idempotency_key()).map_err(failed)?;
         self.respond(in_time(async { self.clients[HOME].send(call).await.map(Arc::new) }).await)
     }

@@ -5,10 +5,11 @@ use std::sync::Arc;
 
 use axum::Router;
 use axum::extract::{DefaultBodyLimit, Request};
-use axum::middleware::{Next, from_fn};
+use axum::middleware::{Next, from_fn, from_fn_with_state};
 use http::{Method, StatusCode, Uri};
 
 use super::rejection::Rejection;
+use super::uploads::{self, Uploads};
 use super::{catalog, keys, reads, relay, services, views};
 use crate::agent::Agent;
 use crate::connections::Outbox;
@@ -68,6 +69,7 @@ pub(super) fn router(agent: &Agent, Resources { queue, outbox }: &Resources) -> 
         .merge(services::reports(registrar.clone()))
         .merge(keys::router(agent, outbox.clone()))
         .layer(DefaultBodyLimit::max(BODY_BYTES_MAX))
+        .layer(from_fn_with_state(Uploads::new(), uploads::buffer))
 }
 
 /// Responds to unsupported routes. The status is 500 because Consul clients log the response body

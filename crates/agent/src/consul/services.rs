@@ -139,7 +139,7 @@ fn put_host_check(host: &mut Host, id: &str, check: &Check) -> Result<(), Reject
 }
 
 fn require_changeable_host_check(host: &Host, id: &str) -> Result<(), Rejection> {
-    if id == AGENT_CHECK {
+    if [AGENT_CHECK, "_node_maintenance"].contains(&id) {
         return Err(bad_request(format!("the check id {id:?} is reserved; use another one")));
     }
     if host.host_checks.get(id).is_some_and(|check| check.origin == Origin::File) {

@@ -405,13 +405,19 @@ impl Tenants {
         join_all(secrets.into_iter().map(retry)).await;
     }
 
-    /// Stops a tenant if it has no valid secret left, or if it is idle and has no services.
+    /// Stops a tenant if it has no valid secret left, or if it is idle and has neither services nor
+    /// Consul sessions, which would end with it.
     async fn dismiss_if_over(&self, name: &TokenName) {
         let Some(tenant) = self.tenant(name) else { return };
+        let is_idle = tenant.access.lock().used_at.elapsed() > IDLE_MAX;
+        if is_idle && keys::may_have_sessions(&tenant.agent).await {
+            tenant.access.lock().used_at = Instant::now();
+        }
         let why = match &*tenant.access.lock() {
             access if access.secrets.is_empty() => "the tenant's token is no longer valid",
             access
-                if access.used_at.elapsed() > IDLE_MAX
+                if is_idle
+                    && access.used_at.elapsed() > IDLE_MAX
                     && tenant.agent.registrar().host.wanted().instances.is_empty() =>
             {
                 "the tenant is idle"

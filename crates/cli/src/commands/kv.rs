@@ -101,7 +101,8 @@ struct List {
 struct Put {
     /// Name of the key
     key: KeyName,
-    /// The value. Other users of this machine can see arguments, so pass secrets with --file
+    /// The value, or - for standard input. Other users of this machine can see arguments, so do not
+    /// pass secrets here
     #[arg(required_unless_present = "file", allow_negative_numbers = true)]
     value: Option<String>,
     /// File with the value, at most 512 KiB, or - for standard input
@@ -268,9 +269,9 @@ fn print_value(value: &[u8]) -> Result<(), CommandError> {
 
 impl Put {
     async fn run(self) -> Result<(), CommandError> {
-        let value = match &self.file {
-            Some(file) => read_file(file, VALUE_BYTES_MAX as u64 + 1)?,
-            None => self.value.unwrap_or_default().into(),
+        let value = match self.value {
+            Some(value) if value != "-" => value.into(),
+            _ => read_file(&self.file.unwrap_or("-".into()), VALUE_BYTES_MAX as u64 + 1)?,
         };
         let call = conditional(
             put_call(&self.key, value, self.flags)?,

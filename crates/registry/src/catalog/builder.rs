@@ -152,9 +152,7 @@ impl CatalogBuilder {
                 catalog.set_tombstone(&key, Some(revision)).is_none()
             }
             Record::KeysCompacted(revision) => catalog.set_keys_compacted(revision).is_none(),
-            Record::LockDelay { key, until_ms } => {
-                catalog.set_lock_delay(&key, Some(until_ms)).is_none()
-            }
+            Record::LockDelay { key, value } => catalog.set_lock_delay(&key, Some(value)).is_none(),
             Record::CachedResponse { key, part, value } => {
                 catalog.insert_cached_response(key, part, value).is_none()
             }

@@ -11,7 +11,7 @@ use super::{ApplyResult, At, Catalog, Session, Timer};
 use crate::command::{Rejection, Transact};
 use crate::events::{Event, Reason};
 use crate::kv::{
-    Entry, Hold, Holder, KeyFilter, KeyOperation, KeyRange, PutKey, Transacted, Value,
+    Entry, Hold, Holder, KeyFilter, KeyOperation, KeyRange, LockDelay, PutKey, Transacted, Value,
 };
 use crate::limits::{TOMBSTONES_MAX, TRANSACTION_RESULT_BYTES_MAX};
 use crate::names::{KeyName, Revision, SessionId};
@@ -28,8 +28,7 @@ pub(super) struct Keys {
     /// The revision at which all tombstones were last dropped. Any key may have been deleted up to
     /// then.
     pub compacted: Option<Revision>,
-    /// The keys that cannot be acquired, each with the cluster time at which its lock delay ends.
-    pub lock_delays: OrdMap<KeyName, u64>,
+    pub lock_delays: OrdMap<KeyName, LockDelay>,
     /// Derived: the keys that each session holds.
     pub held: OrdSet<(SessionId, KeyName)>,
 }
@@ -43,8 +42,8 @@ impl Keys {
         let tombstones =
             tombstones.map(|(key, &revision)| Record::Tombstone { key: key.clone(), revision });
         let lock_delays = self.lock_delays.iter();
-        let lock_delays =
-            lock_delays.map(|(key, &until_ms)| Record::LockDelay { key: key.clone(), until_ms });
+        let lock_delays = lock_delays
+            .map(|(key, value)| Record::LockDelay { key: key.clone(), value: value.clone() });
         entries
             .chain(self.compacted.map(Record::KeysCompacted))
             .chain(tombstones)
@@ -201,7 +200,7 @@ impl Catalog {
             sometimes!("a key was not acquired in the grace period");
             return Err(Rejection::KeyInGracePeriod { key: key.clone(), left_ms });
         }
-        let until_ms = self.keys.lock_delays.get(key).copied().unwrap_or_default();
+        let until_ms = self.keys.lock_delays.get(key).map_or(0, |delay| delay.until_ms);
         let left_ms = until_ms.saturating_sub(self.clock.cluster_ms);
         if left_ms > 0 {
             sometimes!("a key was not acquired during its lock delay");
@@ -258,11 +257,13 @@ impl Catalog {
         let options = self.session(session).and_then(Session::options);
         let keeps_keys = options.is_some_and(|it| it.keeps_keys);
         let lock_delay_ms = options.map_or(0, |it| it.lock_delay_ms);
+        let token = self.session(session).and_then(|it| it.token.clone());
+        let delay = LockDelay { until_ms: self.clock.cluster_ms + lock_delay_ms, token };
         let keys = Vec::from_iter(self.keys_held_by(session).filter(|key| ends(key)).cloned());
         for key in keys {
             sometimes!("a session lost a key that it held");
             if lock_delay_ms > 0 {
-                self.set_lock_delay(&key, Some(self.clock.cluster_ms + lock_delay_ms));
+                self.set_lock_delay(&key, Some(delay.clone()));
             }
             match self.key(&key).filter(|_| keeps_keys) {
                 Some(held) => {
@@ -320,16 +321,22 @@ impl Catalog {
         old
     }
 
-    /// A lock delay counts towards the size of the state, but not against a quota: a token cannot
-    /// remove it to make room.
-    pub(super) fn set_lock_delay(&mut self, key: &KeyName, until_ms: Option<u64>) -> Option<u64> {
-        let old = replace(&mut self.keys.lock_delays, key, until_ms);
-        self.hash.change(kind::LOCK_DELAY, key, old, until_ms);
-        let usage =
-            |delay: Option<u64>| delay.map(|_| Usage::of_lock_delay(key)).unwrap_or_default();
-        self.charge(None, usage(old), usage(until_ms));
-        self.move_timer(old, until_ms, || Timer::LockDelay(key.clone()));
-        old
+    pub(super) fn set_lock_delay(
+        &mut self,
+        key: &KeyName,
+        delay: Option<LockDelay>,
+    ) -> Option<LockDelay> {
+        let old = self.keys.lock_delays.get(key).cloned();
+        self.hash.change(kind::LOCK_DELAY, key, old.as_ref(), delay.as_ref());
+        if let Some(old) = &old {
+            self.charge(old.token.as_ref(), Usage::of_lock_delay(key), Usage::default());
+        }
+        if let Some(delay) = &delay {
+            self.charge(delay.token.as_ref(), Usage::default(), Usage::of_lock_delay(key));
+        }
+        let until_ms = |delay: &Option<LockDelay>| delay.as_ref().map(|it| it.until_ms);
+        self.move_timer(until_ms(&old), until_ms(&delay), || Timer::LockDelay(key.clone()));
+        replace(&mut self.keys.lock_delays, key, delay)
     }
 
     // Read-only methods.

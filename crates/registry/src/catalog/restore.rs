@@ -266,7 +266,7 @@ impl Restorer {
                     Entry { created: revision, revision, holder: None, ..Entry::clone(&value) };
                 Record::Key { key, value: Arc::new(value) }
             }
-            Record::LockDelay { key, until_ms } => Record::LockDelay { key, until_ms },
+            Record::LockDelay { key, value } => Record::LockDelay { key, value },
             Record::Token { .. } if !self.restore.keeps_tokens => return None,
             Record::Token { name, value } => {
                 let value = Token { revision, restricted_at: revision, ..Token::clone(&value) };

@@ -143,7 +143,7 @@ impl Usage {
     }
 
     pub(super) fn of_lock_delay(key: &KeyName) -> Self {
-        Self::of_object(OBJECT_BYTES + key.as_str().len())
+        Self { objects: 0, ..Self::of_object(OBJECT_BYTES + key.as_str().len()) }
     }
 
     pub(super) fn of_lock_request(lock: &LockKey, request: &LockRequest) -> Self {
@@ -488,8 +488,8 @@ impl Catalog {
         for (key, entry) in &self.keys.entries {
             add(entry.token.as_ref(), Usage::of_key(key, entry));
         }
-        for key in self.keys.lock_delays.keys() {
-            add(None, Usage::of_lock_delay(key));
+        for (key, delay) in &self.keys.lock_delays {
+            add(delay.token.as_ref(), Usage::of_lock_delay(key));
         }
         for cached in self.cached_responses.values() {
             add(cached.token.as_ref(), Usage::of_response(cached));

@@ -339,7 +339,7 @@ impl Catalog {
         let hosts = hosts.map(|record| (record.expires_at_ms, Timer::Host(record.name.folded())));
         let lock_delays = self.keys.lock_delays.iter();
         let lock_delays =
-            lock_delays.map(|(key, until_ms)| (*until_ms, Timer::LockDelay(key.clone())));
+            lock_delays.map(|(key, delay)| (delay.until_ms, Timer::LockDelay(key.clone())));
         cached
             .chain(lock_delays)
             .chain(hosts)

@@ -180,7 +180,8 @@ fn of_state(catalog: &Catalog) -> Vec<LimitUse> {
             subject: "bytes of responses that are kept for idempotency keys".into(),
             used: catalog.usage().response_bytes + most_response_bytes.unwrap_or(0),
             max: IDEMPOTENCY_BYTES_MAX,
-            remedy: "Each is kept for 10 minutes. Open fewer sessions, or send fewer batches"
+            remedy: "Each is kept for up to 10 minutes. Open fewer sessions, or send fewer batches, or fewer \
+                     transactions that both read and write keys"
                 .into(),
         },
     ];
