@@ -247,7 +247,8 @@ fn delete_older(
 }
 
 fn describe(summary: Summary) -> String {
-    let Summary { revision, changed_at_ms, apps, instances, shard_sets, tokens, .. } = summary;
+    let Summary { revision, changed_at_ms, apps, instances, shard_sets, tokens, keys, .. } =
+        summary;
     let changed_at = UNIX_EPOCH + Duration::from_millis(changed_at_ms);
     let last_change = match changed_at_ms {
         0 => "never changed".to_owned(),
@@ -255,7 +256,7 @@ fn describe(summary: Summary) -> String {
     };
     format!(
         "revision {revision}, {last_change}\n\
-         {apps} apps, {instances} instances, {shard_sets} shard sets, {tokens} tokens"
+         {apps} apps, {instances} instances, {shard_sets} shard sets, {tokens} tokens, {keys} keys"
     )
 }
 

@@ -65,6 +65,17 @@ async fn bad_writes_are_rejected_and_change_nothing() {
     assert_eq!(names(&server.get("/v1/keys").await.json()["keys"], "key"), ["large"]);
 }
 
+#[tokio::test(start_paused = true)]
+async fn a_list_that_is_too_long_for_one_response_is_rejected_for_good() {
+    let server = upgraded(Server::new()).await;
+    let largest = "x".repeat(VALUE_BYTES_MAX);
+    for number in 0..73 {
+        server.call(&format!("PUT /v1/kv/a/{number}"), largest.as_str()).await;
+    }
+    assert_eq!(server.get("/v1/kv/a/?recurse").await.problem(), (413, "too-large".into()));
+    assert_eq!(status(&server.get("/v1/kv/a/?keys").await), 200);
+}
+
 /// Invariant S33.
 #[tokio::test(start_paused = true)]
 async fn only_a_grant_for_keys_reveals_a_key() {

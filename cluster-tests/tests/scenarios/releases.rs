@@ -30,7 +30,7 @@ use crate::three_nodes;
 const PEER: &str = "127.72.0.1:7500";
 const API: &str = "127.72.0.1:7400";
 
-/// Returns a copy of each release's directory.
+/// Returns a copy of each release's directory, the oldest first.
 fn releases() -> Vec<TempDir> {
     let all = files_in(&Path::new(env!("CARGO_MANIFEST_DIR")).join("releases"));
     let copy = |release: &PathBuf| {
@@ -151,6 +151,31 @@ async fn a_node_starts_with_every_archived_directory_and_responds_as_that_releas
             assert!(has_all_of(&archived, &response), "{path}: {archived} has become {response}");
         }
     }
+}
+
+#[tokio::test]
+async fn before_the_upgrade_an_agent_leaves_its_checks_out_and_keys_are_rejected() {
+    let first_release = releases().remove(0);
+    let cluster = started_with(&first_release).await;
+    let file = cluster.dir().join("agent.toml");
+    let check = format!("{{ tcp = \"{}\" }}", cluster.api(1));
+    fs::write(&file, format!("[[service]]\nname = \"checked\"\nport = 80\ncheck = [{check}]"))
+        .expect("it is written");
+    let agent = cluster.spawn(&["agent", "--no-listen", &format!("--file={}", file.display())]);
+    let client = cluster.client();
+    until("the service is up", READY_WITHIN, async || {
+        let listed = client.at(1).list("checked").await.map_err(|_| agent.log())?.1;
+        let states = Vec::from_iter(listed.iter().map(|it| it.state.as_str()));
+        if states == ["up"] { Ok(()) } else { Err(format!("{states:?}")) }
+    })
+    .await;
+    assert!(agent.log().contains("leaving out the named checks"), "{}", agent.log());
+
+    let early = client.at(1).put("/v1/keys/a", &1).await.expect_err("it is too early");
+    assert!(early.problem().detail.contains("`roster cluster upgrade`"), "{early:?}");
+    let upgraded = cluster.run(&["cluster", "upgrade"]).await;
+    assert!(upgraded.status.success(), "{upgraded:?}");
+    client.at(1).put("/v1/keys/a", &1).await.expect("it is written");
 }
 
 #[tokio::test]

@@ -233,6 +233,11 @@ pub const CHORES: &[Task] = &[
     ),
     task("compare", "Benchmark Roster against etcd and ZooKeeper", "bench/compare/run"),
     task(
+        "compare-consul",
+        "Measure the CPU time that Roster and Consul take for keys",
+        r#"cargo build --release && bench/consul/run "$target/release/roster""#,
+    ),
+    task(
         "compare-xds",
         "Measure the agent's xDS and go-control-plane in turn",
         r#"cargo build --release && go run -C bench/xds . "$(realpath "$target/release/roster")""#,

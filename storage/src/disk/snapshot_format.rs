@@ -149,6 +149,9 @@ pub struct Summary {
     pub instances: u64,
     pub shard_sets: u64,
     pub tokens: u64,
+    /// Missing in files of version 0.1.
+    #[serde(default)]
+    pub keys: u64,
 }
 
 impl Summary {
@@ -163,6 +166,7 @@ impl Summary {
             instances: catalog.instance_count(),
             shard_sets: catalog.shard_sets().count() as u64,
             tokens: catalog.access().tokens.len() as u64,
+            keys: catalog.key_count() as u64,
         }
     }
 }

@@ -41,6 +41,10 @@ use {
     roster_api::openapi::shapes::AnyBytes,
 };
 
+/// Maximum size of a list of keys, as JSON. Consul's API has no pages. A list that exceeds the quota
+/// `bytes_in_flight` would fail with an error that clients retry for ever.
+const LIST_BYTES_MAX: usize = 48 * 1024 * 1024;
+
 /// The errors of a read, apart from the temporary ones.
 #[cfg(feature = "openapi")]
 pub(super) const DENIED: u64 = UNAUTHENTICATED | FORBIDDEN | INVALID;
@@ -190,7 +194,7 @@ enum Form {
         (status = 200, description = "The keys, or their names.", body = Value),
         (status = 404, description = "There is no key."),
         Failed,
-        Rejected::<{ DENIED }>,
+        Rejected::<{ DENIED | TOO_LARGE }>,
     ),
 ))]
 async fn read_all(api: Api, request: KeyRequest, query: ConsulQuery) -> HandlerResult {
@@ -212,7 +216,7 @@ async fn read_all(api: Api, request: KeyRequest, query: ConsulQuery) -> HandlerR
         ),
         (status = 404, description = "There is no such key."),
         Failed,
-        Rejected::<{ DENIED }>,
+        Rejected::<{ DENIED | TOO_LARGE }>,
     ),
 ))]
 async fn read(api: Api, request: KeyRequest, query: ConsulQuery) -> HandlerResult {
@@ -226,31 +230,30 @@ async fn read(api: Api, request: KeyRequest, query: ConsulQuery) -> HandlerResul
         KeyRequest { raw: true, recurse: false, .. } => Form::Raw,
         _ => Form::Entries,
     };
-    let response = if are_few_keys(&version.catalog, &keys)
-        || matches!(keys.range, KeyRange::Key(_))
-    {
-        render(&version, &keys, &form).await
-    } else {
-        let shared_request =
-            ListRequest::long(format!("consul {keys:?} {form:?}"), query.compression);
-        let response =
-            move |_, version: Arc<Version>| async move { Ok(render(&version, &keys, &form).await) };
-        api.shared_response(shared_request, version, response).await?
-    };
+    let response =
+        if are_few_keys(&version.catalog, &keys) || matches!(keys.range, KeyRange::Key(_)) {
+            render(&version, &keys, &form).await?
+        } else {
+            let shared_request =
+                ListRequest::long(format!("consul {keys:?} {form:?}"), query.compression);
+            let response =
+                move |_, version: Arc<Version>| async move { render(&version, &keys, &form).await };
+            api.shared_response(shared_request, version, response).await?
+        };
     Ok(with_staleness_headers(&api, response))
 }
 
-async fn render(version: &Version, keys: &KeyFilter, form: &Form) -> ApiResponse {
+async fn render(version: &Version, keys: &KeyFilter, form: &Form) -> HandlerResult {
     let catalog = &version.catalog;
     let changed = catalog.keys_changed(keys);
     let mut entries = catalog.keys_after(keys, None).peekable();
     let Some((_, first)) = entries.peek() else {
-        return with_status(StatusCode::NOT_FOUND, indexed(version, changed, Body::empty()));
+        return Ok(with_status(StatusCode::NOT_FOUND, indexed(version, changed, Body::empty())));
     };
     if matches!(form, Form::Raw) {
         let response = indexed(version, changed, first.value.0.clone().into());
         let bytes = HeaderValue::from_static("application/octet-stream");
-        return response.header(CONTENT_TYPE, bytes);
+        return Ok(response.header(CONTENT_TYPE, bytes));
     }
     let mut timer = YieldTimer::within(Duration::MAX);
     let mut list = Vec::new();
@@ -265,8 +268,14 @@ async fn render(version: &Version, keys: &KeyFilter, form: &Form) -> ApiResponse
         } else {
             push_item(&mut list, &KeyEntry::new(key, entry, Indexes::of(catalog)));
         }
+        if list.len() > LIST_BYTES_MAX {
+            return Err(ApiError::too_large(format!(
+                "the keys take more than {LIST_BYTES_MAX} bytes as JSON; read a longer prefix, or \
+                 use `roster kv export`"
+            )));
+        }
     }
-    indexed(version, changed, array(vec![list.into()]))
+    Ok(indexed(version, changed, array(vec![list.into()])))
 }
 
 /// Cuts a key after the first `separator` that follows its first `prefix_bytes`.
