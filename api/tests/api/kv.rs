@@ -255,10 +255,12 @@ async fn lock_delays_count_against_the_quota_of_their_token() {
     for number in 0..20 {
         let options = r#"{"Behavior": "delete", "LockDelay": "60s"}"#;
         let created = server.call_as(&token, "PUT /v1/session/create", options).await.json();
-        let Some(id) = created["ID"].as_str() else {
-            return assert_eq!(created["code"], "rate-limited");
-        };
-        server.call_as(&token, &format!("PUT /v1/kv/{number:01000}?acquire={id}"), "").await;
+        let id = created["ID"].as_str().expect("a session");
+        let acquire = format!("PUT /v1/kv/{number:01000}?acquire={id}");
+        let acquired = server.call_as(&token, &acquire, "").await.json();
+        if acquired != true {
+            return assert_eq!(acquired["code"], "rate-limited");
+        }
         server.call_as(&token, &format!("PUT /v1/session/destroy/{id}"), "").await;
     }
     panic!("the token has left 20 keys of 1 KB in their lock delay");

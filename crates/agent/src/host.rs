@@ -525,9 +525,16 @@ impl Entry {
     /// Returns the current results of the service's checks, followed by `of_host`.
     pub fn report(&self, of_host: &[Reading]) -> Report {
         let own = self.monitors.iter().map(|(id, it)| it.reading(id, Some(&self.service.name)));
-        let of_host =
-            of_host.iter().filter(|it| !self.monitors.contains_key(it.result.id.as_str()));
-        Report::new(own.chain(of_host.cloned()).collect(), self.forced.clone())
+        let mut checks = Vec::from_iter(own);
+        for check in of_host {
+            // Of two checks with one id the worse counts, so that neither can hide the other.
+            match checks.iter_mut().find(|own| own.result.id == check.result.id) {
+                Some(own) if own.result.status < check.result.status => *own = check.clone(),
+                Some(_) => {}
+                None => checks.push(check.clone()),
+            }
+        }
+        Report::new(checks, self.forced.clone())
     }
 
     /// Returns whether the health depends on a check with an unconfirmed result.

@@ -179,4 +179,10 @@ async fn a_caller_with_a_token_cannot_hide_a_check_of_the_host() {
     caller.at(0).put("/v1/agent/check/register", &passing).await.expect("it is taken");
     sleep(RECOVERS_WITHIN).await;
     until_listed(&cluster, Duration::ZERO, &["pay@host-1 unhealthy"]).await;
+
+    caller.at(0).put("/v1/agent/check/deregister/disk", &()).await.expect("it is removed");
+    let of_service = json!({"Name": "disk", "TTL": "1h", "Status": "passing", "ServiceID": "pay"});
+    caller.at(0).put("/v1/agent/check/register", &of_service).await.expect("it is taken");
+    sleep(RECOVERS_WITHIN).await;
+    until_listed(&cluster, Duration::ZERO, &["pay@host-1 unhealthy"]).await;
 }

@@ -42,12 +42,13 @@ const WRITES: BatchLimits = BatchLimits {
 };
 
 /// Limits for batches of linearizable reads. All reads in a batch share one read index, and a large
-/// batch is followed by a short pause to collect more reads.
+/// batch is followed by a short pause to collect more reads. Only one batch runs at a time, because a
+/// framed connection carries one call.
 ///
 /// In a benchmark with 64 clients and three nodes, the pause raised the batch size from 8 to 18
 /// reads, and cut the CPU cost of listing 100 instances by a fifth.
 const READS: BatchLimits = BatchLimits {
-    max_in_flight: 2,
+    max_in_flight: 1,
     bytes: 8 << 20,
     pause: Duration::from_millis(1),
     gather: Duration::ZERO,
@@ -465,7 +466,12 @@ impl LeaderRouter {
             if leader == self.id {
                 return Ok(self.leader.read_index().await);
             }
-            self.read(leader, path::READ_INDEX, &(), limit).await
+            if self.leader.cluster_version() < rpc::FRAMED_READS_SINCE {
+                return self.read(leader, path::READ_INDEX, &(), limit).await;
+            }
+            let link = self.frames(leader, Series::ReadIndexes)?;
+            let call = link.call(path::READ_INDEX, &(), limit);
+            self.forwarded.reads.count(self.while_leading(&link, Duration::ZERO, call).await)
         };
         self.ask_leader(deadline, ask).await.map(|log_id| log_id.index)
     }

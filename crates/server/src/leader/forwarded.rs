@@ -41,8 +41,7 @@ impl Leader {
         &self,
         commands: Vec<EncodedCommand>,
     ) -> Result<Vec<Proposed>, InvalidCommand> {
-        let cluster_version =
-            self.published.peek(|version| version.catalog.clock().cluster_version);
+        let cluster_version = self.cluster_version();
         let mut bytes = 0;
         for command in &commands {
             if bytes > limit!(BYTES_PER_YIELD) {

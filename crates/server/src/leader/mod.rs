@@ -211,6 +211,11 @@ impl Leader {
         self.published.peek(Version::revision).0
     }
 
+    /// Returns the cluster version in this node's state.
+    fn cluster_version(&self) -> u32 {
+        self.published.peek(|version| version.catalog.clock().cluster_version)
+    }
+
     /// Subscribes to applied entries and to changes of the leadership, so that the leader's
     /// background loops can wait for work.
     pub fn changes(&self) -> Changes {

@@ -98,6 +98,7 @@ async fn handle_frame(node: Arc<Node>, call: Vec<u8>) -> Option<Frame> {
             let response = match path {
                 _ if path == path::APPEND.route || is_commit => append(&node, &running, body).await,
                 _ if path == path::PROPOSE.route => propose(&node, &running, caller, body).await,
+                _ if path == path::READ_INDEX.route => read_index(&running).await,
                 _ if path == path::HEARTBEATS.route => heartbeats(&running, caller, body).await,
                 _ if path == path::CHECK_IN.route => check_in(&running, caller).await,
                 _ => Err(Rejected(StatusCode::NOT_FOUND, format!("unknown frame path {path}"))),
@@ -122,7 +123,7 @@ pub(super) fn router(node: Arc<Node>) -> Router {
         .route(path::STATUS.route, post(status))
         .route(path::SUBSCRIBERS.route, post(subscribers))
         .route(path::RELAY.route, post(relay))
-        .route(path::READ_INDEX.route, post(read_index))
+        .route(path::READ_INDEX.route, post(read_index_over_http))
         .route(path::LAST_HEARD.route, post(last_heard))
         .route(path::COSTS.route, post(report_costs))
         .route(path::CHANGE_NODE.route, post(change_node))
@@ -589,8 +590,13 @@ async fn propose(
     })?)
 }
 
-async fn read_index(State(peer): State<Peer>) -> PeerResult {
-    render(&peer.running()?.replica.leader.read_index().await)
+async fn read_index(running: &RaftNode) -> PeerResult {
+    render(&running.replica.leader.read_index().await)
+}
+
+/// Serves the followers of a cluster whose version is below `FRAMED_READS_SINCE`.
+async fn read_index_over_http(State(peer): State<Peer>) -> PeerResult {
+    read_index(&*peer.running()?).await
 }
 
 async fn heartbeats(running: &RaftNode, caller: CallerIdentity<'_>, body: &[u8]) -> PeerResult {

@@ -36,6 +36,7 @@ pub enum Purpose {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Series {
     Writes,
+    ReadIndexes,
     Heartbeats,
     CheckIns,
     LeaderChecks,

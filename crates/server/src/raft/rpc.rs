@@ -56,6 +56,9 @@ type Led<T> = Result<T, NotLeader>;
 /// The cluster version that has introduced [`path::RELAY`].
 pub const RELAYS_SINCE: u32 = 2;
 
+/// The cluster version from which every node accepts [`path::READ_INDEX`] in a frame.
+pub const FRAMED_READS_SINCE: u32 = 2;
+
 /// Request paths for the RPCs between nodes.
 pub mod path {
     use super::*;
