@@ -41,7 +41,10 @@ def test_py_consul_registers_with_a_ttl_check(processes: Processes) -> None:
     client = consul.Consul(port=processes.agent("one").port)
 
     def until_status(expected: list[str]) -> None:
-        wait_until(f"it is {expected}", lambda: [one["Checks"][0]["Status"] for one in client.health.service("py")[1]] == expected)
+        def statuses() -> list[str]:
+            return [check["Status"] for one in client.health.service("py")[1] for check in one["Checks"] if check["ServiceID"]]
+
+        wait_until(f"it is {expected}", lambda: statuses() == expected)
 
     assert client.agent.service.register("py", service_id="py-1", port=80, tags=["blue"], check=consul.Check.ttl("1h"))
     until_status(["critical"])
@@ -61,7 +64,7 @@ def test_gos_client_registers_with_a_ttl_check(processes: Processes) -> None:
     assert seen.splitlines() == ["go/1 critical", "go/1 passing", "go/1 maintenance", "go/1 passing", "none"]
 
 
-@pytest.mark.parametrize(("client", "hosts", "checks"), [("Kiwi", "1 1", "2 1"), ("VertX", "1", "1")])
+@pytest.mark.parametrize(("client", "hosts", "checks"), [("Kiwi", "1 1", "2 2"), ("VertX", "1", "2")])
 def test_typed_clients_for_java_parse_every_response(client: str, hosts: str, checks: str, processes: Processes) -> None:
     directory = os.environ["TYPED_CLIENTS"]
     java = ["java", "-XX:TieredStopAtLevel=1", f"--class-path={directory}/target/dependency/*", f"{directory}/{client}.java"]

@@ -38,4 +38,5 @@ def test_a_key_is_listed_followed_edited_and_deleted(browser: Browser, cluster: 
 def test_an_instance_shows_each_check(browser: Browser, cluster: Cluster) -> None:
     cluster.register("checked", "a", checks=[{"id": "disk", "status": "warning", "output": "91 % full"}, {"id": "http", "status": "passing"}])
     browser.open(cluster.base("1"), "apps", "checked", "a")
-    browser.until("the checks are shown", lambda: browser.text("[aria-label=Checks]").split() == "disk warning 91 % full http passing".split())
+    cells = "return [...document.querySelectorAll('[aria-label=Checks] > *')].map((cell) => cell.textContent.trim())"
+    browser.until("the checks are shown", lambda: browser.run(cells) == ["disk", "warning 91 % full", "http", "passing"])

@@ -199,7 +199,7 @@ func otherApps(roster node, client *api.Client) error {
 
 func manyReaders(roster node, client *api.Client) error {
 	const readers = 500
-	_, before, err := client.Health().Service("cart", "", false, nil)
+	listed, before, err := client.Health().Service("cart", "", false, nil)
 	if err != nil {
 		return err
 	}
@@ -210,7 +210,7 @@ func manyReaders(roster node, client *api.Client) error {
 			// Listing the checks of all apps takes a different code path in the node than listing one app's instances.
 			if reader%2 == 0 {
 				found, _, err := client.Health().Service("cart", "", false, &blocking)
-				if err == nil && len(found) != 4 {
+				if err == nil && len(found) != len(listed)+1 {
 					err = fmt.Errorf("%d instances", len(found))
 				}
 				results <- err
@@ -242,8 +242,8 @@ func rejections(_ node, client *api.Client) error {
 	if err == nil || !strings.Contains(err.Error(), "docs/guides/from-consul.md") {
 		return fmt.Errorf("registration: %v", err)
 	}
-	if _, _, err := client.KV().Get("x", nil); err == nil {
-		return fmt.Errorf("a missing key-value store has no error")
+	if _, _, err := client.PreparedQuery().List(nil); err == nil {
+		return fmt.Errorf("prepared queries, which are not supported, have no error")
 	}
 	return nil
 }

@@ -9,7 +9,7 @@ use roster_registry::catalog::State;
 use roster_registry::events::{
     Change, Event, InstanceState, Kind, Notification, NotificationPosition, Reason,
 };
-use roster_registry::health::Health;
+use roster_registry::health::{CheckStatus, HealthStatus};
 use roster_registry::names::{AppName, Revision, TokenName};
 use roster_wire::app::AppView;
 use roster_wire::document::DocumentView;
@@ -66,9 +66,10 @@ fn event_view(
             let instance = InstanceView::from_parts(&key.app, &key.id, instance, *state, *ttl_ms);
             value = Some(EventValue::Instance(Box::new(instance)));
             let was = before.as_ref().map(|before| before.state).filter(|was| was != state);
-            view.detail = match changed_health(now, before.as_ref()) {
-                Some(health) => Some(explain_health(health, *state, was)),
-                None => explain_state(*state, was, override_reason),
+            view.detail = if has_new_health(now, before.as_ref()) {
+                Some(explain_health(now, was))
+            } else {
+                explain_state(*state, was, override_reason)
             };
         }
         Event::InstanceDeleted { last, .. } => {
@@ -166,21 +167,29 @@ fn explain_state(state: State, was: Option<State>, override_reason: &str) -> Opt
     Some(format!("{}{was_suffix}{override_reason}", state.as_str()))
 }
 
-/// Returns the instance's new health if it differs from `before`.
-fn changed_health<'a>(
-    now: &'a InstanceState,
-    before: Option<&InstanceState>,
-) -> Option<&'a Health> {
-    let was = before?.instance.profile.health();
-    Some(now.instance.profile.health()).filter(|health| *health != was)
+/// Returns whether an instance's health has changed, or whether a warning has begun or ended.
+fn has_new_health(now: &InstanceState, before: Option<&InstanceState>) -> bool {
+    before.is_some_and(|before| {
+        now.instance.profile.health() != before.instance.profile.health()
+            || has_warning(now) != has_warning(before)
+    })
+}
+
+/// Returns whether an instance is healthy, but has a check with a warning.
+fn has_warning(InstanceState { instance, .. }: &InstanceState) -> bool {
+    let checks = instance.profile.checks().unwrap_or_default();
+    instance.profile.health().status == HealthStatus::Healthy
+        && checks.iter().any(|check| check.status == CheckStatus::Warning)
 }
 
 /// Returns an explanation of a change in an instance's health. `was` is the instance's previous
 /// state. It is `None` if the health change did not affect the state, for example because an
 /// operator has overridden the state.
-fn explain_health(health: &Health, state: State, was: Option<State>) -> String {
+fn explain_health(now: &InstanceState, was: Option<State>) -> String {
+    let health = now.instance.profile.health();
     let change = match was {
-        Some(was) => format!("{}, was {}", state.as_str(), was.as_str()),
+        Some(was) => format!("{}, was {}", now.state.as_str(), was.as_str()),
+        None if has_warning(now) => "warning".to_owned(),
         None => health.status.as_str().to_owned(),
     };
     if health.detail.is_empty() { change } else { format!("{change}: {}", health.detail) }
@@ -229,7 +238,7 @@ fn reason_code_of(event: &Event, kind: Kind) -> Option<&'static str> {
     let Event::InstancePut { now, before, override_reason, .. } = event else {
         return reason(event).map(Reason::code);
     };
-    if changed_health(now, before.as_ref()).is_some() {
+    if has_new_health(now, before.as_ref()) {
         return (kind == Kind::Instance).then_some(Reason::HEALTH);
     }
     // Changes between `up` and `suspect` (expired but not evicted yet) are caused by heartbeats or

@@ -3,16 +3,16 @@
 use bytes::Bytes;
 use roster_registry::kv::{KeyRange, Value};
 use roster_registry::limits::VALUE_BYTES_MAX;
-use roster_registry::names::KeyName;
+use roster_registry::names::{InvalidName, KeyName};
 
 use crate::error::{ApiError, Invalid};
 
 /// Parses a prefix of keys, which may be empty. `field` names it in the error.
 pub fn key_prefix(field: &'static str, prefix: &str) -> Result<KeyRange, Invalid> {
-    if !prefix.is_empty() {
-        KeyName::check(prefix).map_err(Invalid::name(field))?;
+    match KeyName::check(prefix) {
+        Ok(()) | Err(InvalidName::Empty | InvalidName::Dots) => Ok(KeyRange::Prefix(prefix.into())),
+        Err(why) => Err(Invalid::name(field)(why)),
     }
-    Ok(KeyRange::Prefix(prefix.into()))
 }
 
 /// Checks the size of a key's value.

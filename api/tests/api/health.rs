@@ -35,6 +35,24 @@ async fn only_changes_of_health_are_written_and_each_is_an_event_with_its_reason
 }
 
 #[tokio::test(start_paused = true)]
+async fn the_start_and_the_end_of_a_warning_are_events_about_health() {
+    let server = Server::new();
+    let register = async |status: &str| {
+        let record = json!({"ip": "10.0.0.1", "checks": [{"id": "disk", "status": status}]});
+        server.call(&format!("PUT {INSTANCE}"), &record.to_string()).await;
+    };
+    register("passing").await;
+    let from = server.registry.version().revision();
+    let mut watch = server.lines(&format!("/v1/watch?kind=instance&from={from}")).await;
+    for (status, detail) in [("warning", "warning"), ("passing", "healthy")] {
+        register(status).await;
+        let event: Value =
+            serde_json::from_str(&watch.line().await.expect("a line")).expect("JSON");
+        assert_eq!([&event["reason"], &event["detail"]], ["health", detail]);
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn an_unhealthy_instance_stays_listed_but_not_for_callers() {
     let server = Server::new();
     server.call(&format!("PUT {INSTANCE}"), r#"{"ip":"10.0.0.1","port":80}"#).await;

@@ -56,7 +56,7 @@ async fn bad_writes_are_rejected_and_change_nothing() {
             server.call(&format!("PUT /v1/{route}/{key}"), value).await
         };
         assert_eq!(put("a", &too_large).await.problem(), (413, "too-large".into()));
-        for key in ["a%00", "%FF", &"k".repeat(1_025)] {
+        for key in ["a%00", "%FF", "%2E%2E", &"k".repeat(1_025)] {
             assert_eq!(put(key, "1").await.problem(), (400, "invalid-key".into()), "{key}");
         }
         assert!(put("large", &largest).await.status.is_success());

@@ -22,6 +22,8 @@ pub enum InvalidName {
     ShardIdTooLong(usize),
     #[error("has a control character at byte {0}")]
     Control(usize),
+    #[error("must not be `.` or `..`, which cannot be part of a URL")]
+    Dots,
     #[error("is not a number")]
     NotANumber,
     #[error("must be 1 to {TOKEN_NAME_BYTES_MAX} characters: a to z, 0 to 9 and -")]
@@ -44,6 +46,11 @@ fn check_shard_id(text: &str) -> Result<(), InvalidName> {
         return Err(InvalidName::ShardIdTooLong(text.len()));
     }
     check_characters(text)
+}
+
+/// Checks the name of a key. A transaction could otherwise create a key that clients cannot address.
+fn check_key(text: &str) -> Result<(), InvalidName> {
+    if matches!(text, "." | "..") { Err(InvalidName::Dots) } else { check(text) }
 }
 
 /// Checks a token's name. The name is embedded in the token string that clients send, so only a few
@@ -225,7 +232,7 @@ name! {
 
 name! {
     /// The name of a key in the key-value store. By convention, `/` separates its parts.
-    KeyName
+    KeyName, check_key
 }
 
 name! {

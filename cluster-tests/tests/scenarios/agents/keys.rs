@@ -9,6 +9,8 @@ use cluster_tests::{apply, simulated};
 use futures::future::join_all;
 use reqwest::Method;
 use serde_json::{Value, json};
+use simulator::MAIN_HOST;
+use simulator::network::{Impairment, impair};
 use tokio::time::{Instant, sleep};
 
 use super::tenants::{secured, start};
@@ -99,6 +101,19 @@ async fn the_holder_of_a_key_does_not_notice_that_the_leader_is_cut_off() {
 }
 
 #[apply(simulated)]
+async fn a_write_whose_response_is_lost_takes_effect_once_and_succeeds() {
+    let cluster = three_nodes().start().await;
+    let host = Host::start(&cluster, 0).await;
+    let port = host.port.with_timeout(Duration::from_secs(60));
+    port.at(0).put("/v1/kv/opens-the-connection", &1).await.expect("it is written");
+    let _lost = impair(Impairment::Cut, |from, to| (from, to) == (1, MAIN_HOST));
+    let began = Instant::now();
+    let created = port.at(0).put("/v1/kv/new?cas=0", &1).await.expect("a response");
+    assert!(began.elapsed() > Duration::from_secs(1), "the first attempt got its response");
+    assert_eq!(created.json(), true);
+}
+
+#[apply(simulated)]
 async fn without_a_quorum_every_request_fails_with_500_before_the_session_could_end() {
     let cluster = three_nodes().start().await;
     let host = Host::start(&cluster, 1).await;
@@ -123,8 +138,12 @@ async fn without_a_quorum_every_request_fails_with_500_before_the_session_could_
 
 #[apply(simulated)]
 async fn a_session_lives_twice_its_ttl_even_if_all_sessions_fall_silent() {
-    let cluster = three_nodes().nodes(1).set("--self-preservation-min-sessions", 1).start().await;
+    let cluster = three_nodes().nodes(1).start().await;
     let host = Host::start(&cluster, 0).await;
+    // These fall silent first, which starts self-preservation for the whole registry.
+    for id in 0..100 {
+        cluster.client().at(1).register("pay", &id.to_string(), "10s").await.expect("registered");
+    }
     let options = json!({"TTL": "10s", "Checks": []});
     for _ in 0..50 {
         host.port.at(0).put("/v1/session/create", &options).await.expect("a session");
@@ -135,6 +154,8 @@ async fn a_session_lives_twice_its_ttl_even_if_all_sessions_fall_silent() {
     sleep(Duration::from_secs(3)).await;
     assert_eq!(is_held(&cluster).await, Err("it was released".into()));
     assert_eq!(status(holder.renew().await), 404);
+    let (_, preserved) = cluster.client().at(1).list("pay").await.expect("a list");
+    assert!(preserved.len() > 50, "only {} instances were preserved", preserved.len());
     assert_eq!(host.port.at(0).get("/v1/session/list").await.expect("a list").json(), json!([]));
 }
 

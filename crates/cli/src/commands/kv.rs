@@ -350,7 +350,8 @@ impl Import {
         while let Some(result) = writes.next().await {
             result.inspect_err(|_| {
                 note(&format!(
-                    "the import stopped after {written} of {count} keys; it is safe to run it again"
+                    "the import stopped after at least {written} of {count} keys; it is safe to run \
+                     it again"
                 ));
             })?;
             written += 1;
