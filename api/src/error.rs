@@ -459,13 +459,19 @@ impl ApiError {
         self.is_temporary() || self.0.status == StatusCode::GATEWAY_TIMEOUT
     }
 
-    /// Renders the problem document. `revision` is the revision of the response.
-    pub fn body(&self, request_id: &str, leader: Option<NodeId>, revision: Revision) -> Vec<u8> {
+    /// Renders the problem document. `status` and `revision` are those of the response.
+    pub fn body(
+        &self,
+        status: StatusCode,
+        request_id: &str,
+        leader: Option<NodeId>,
+        revision: Revision,
+    ) -> Vec<u8> {
         let p = &*self.0;
         let document = ProblemDocument {
             kind: format!("urn:roster:problem:{}", p.code),
             title: p.code.as_str().replace('-', " "),
-            status: p.status.as_u16(),
+            status: status.as_u16(),
             detail: p.detail.clone(),
             code: p.code.clone(),
             outcome: self.outcome(),

@@ -226,11 +226,11 @@ fn finish(
     if !class.is_health_check {
         conventions.failures.log(&error, id(), counted.route(), &response_header);
     }
-    let body = error.body(id(), conventions.registry.leader(), revision);
-    *response.body_mut() = Body::from(body);
     if class.fails_with_500 && error.is_retryable() {
         *response.status_mut() = StatusCode::INTERNAL_SERVER_ERROR;
     }
+    let body = error.body(response.status(), id(), conventions.registry.leader(), revision);
+    *response.body_mut() = Body::from(body);
 }
 
 /// Counts and logs a request that was denied because of a missing token or grant. The middleware
@@ -263,7 +263,7 @@ pub(crate) fn too_many_connections(
     let error = ApiError::from(Unavailable::Overloaded(why));
     let status = error.status();
     let response_header = registry.response_header();
-    let body = error.body("-", registry.leader(), response_header.applied);
+    let body = error.body(status, "-", registry.leader(), response_header.applied);
     let head = format!(
         "HTTP/1.1 {status}\r\ncontent-type: application/problem+json\r\nroster-node: {}\r\n\
          retry-after: {}\r\nconnection: close\r\ncontent-length: {}\r\n\r\n",

@@ -234,7 +234,9 @@ async fn a_temporary_failure_is_500_on_the_routes_of_consul_only() {
             ("PUT /v1/session/create", ""),
             ("PUT /v1/txn", r#"[{"KV": {"Verb": "set", "Key": "b"}}]"#),
         ] {
-            all.push(status(&server.call_as(&token, line, body).await));
+            let reply = server.call_as(&token, line, body).await;
+            assert_eq!(reply.json()["status"], status(&reply), "{line}");
+            all.push(status(&reply));
         }
         all
     };

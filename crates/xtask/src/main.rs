@@ -42,7 +42,7 @@ fn main() -> ExitCode {
 
 fn help() -> String {
     let list = |tasks: &mut dyn Iterator<Item = &Task>| -> String {
-        tasks.map(|task| format!("  {:<14}{}\n", task.name, task.about)).collect()
+        tasks.map(|task| format!("  {:<16}{}\n", task.name, task.about)).collect()
     };
     let check: Vec<_> = steps(CHECK).map(|step| step.name).collect();
     let not_in_ci = |plan| steps(plan).filter(|step| steps(CI).all(|it| it.name != step.name));
