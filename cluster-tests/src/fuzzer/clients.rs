@@ -126,6 +126,8 @@ const GROUPS: &[&[Job]] = &[
     &[Job::WriteInstances, Job::Read],
     &[Job::WriteLocks, Job::Renew],
     &[Job::WriteKeys, Job::WriteKeys, Job::ReadKeys],
+    // Writes to locks also close sessions, which may hold keys.
+    &[Job::WriteKeys, Job::ReadKeys, Job::WriteLocks],
     &[Job::RenewLate],
     &[Job::Administer, Job::WriteInstances, Job::Release],
     &[Job::Read],

@@ -34,7 +34,7 @@ impl fmt::Display for Step {
             Ended::Failed => "FAILED",
             Ended::Skipped => "NOT RUN",
         };
-        write!(f, "{:<14}{ended:<8}{:>5} s", self.name, self.took.as_secs())
+        write!(f, "{:<16}{ended:<8}{:>5} s", self.name, self.took.as_secs())
     }
 }
 
