@@ -9,7 +9,7 @@ use roster_registry::catalog::State;
 use roster_registry::events::{
     Change, Event, InstanceState, Kind, Notification, NotificationPosition, Reason,
 };
-use roster_registry::health::{CheckStatus, HealthStatus};
+use roster_registry::health::HealthStatus;
 use roster_registry::names::{AppName, Revision, TokenName};
 use roster_wire::app::AppView;
 use roster_wire::document::DocumentView;
@@ -171,15 +171,12 @@ fn explain_state(state: State, was: Option<State>, override_reason: &str) -> Opt
 fn has_new_health(now: &InstanceState, before: Option<&InstanceState>) -> bool {
     before.is_some_and(|before| {
         now.instance.profile.health() != before.instance.profile.health()
-            || has_warning(now) != has_warning(before)
+            || is_healthy_with_warning(now) != is_healthy_with_warning(before)
     })
 }
 
-/// Returns whether an instance is healthy, but has a check with a warning.
-fn has_warning(InstanceState { instance, .. }: &InstanceState) -> bool {
-    let checks = instance.profile.checks().unwrap_or_default();
-    instance.profile.health().status == HealthStatus::Healthy
-        && checks.iter().any(|check| check.status == CheckStatus::Warning)
+fn is_healthy_with_warning(InstanceState { instance, .. }: &InstanceState) -> bool {
+    instance.profile.health().status == HealthStatus::Healthy && instance.profile.has_warning()
 }
 
 /// Returns an explanation of a change in an instance's health. `was` is the instance's previous
@@ -189,7 +186,7 @@ fn explain_health(now: &InstanceState, was: Option<State>) -> String {
     let health = now.instance.profile.health();
     let change = match was {
         Some(was) => format!("{}, was {}", now.state.as_str(), was.as_str()),
-        None if has_warning(now) => "warning".to_owned(),
+        None if is_healthy_with_warning(now) => "warning".to_owned(),
         None => health.status.as_str().to_owned(),
     };
     if health.detail.is_empty() { change } else { format!("{change}: {}", health.detail) }

@@ -19,7 +19,7 @@ use std::sync::Arc;
 use serde::{Serialize, Serializer};
 use smol_str::SmolStr;
 
-use crate::health::{CheckResult, Health, HealthStatus};
+use crate::health::{CheckResult, CheckStatus, Health, HealthStatus};
 
 /// Maximum number of [`Shape`]s that an app caches so that its instances can share them. An app
 /// needs one shape per combination of version, zone and metadata keys, so a small cache is enough.
@@ -147,6 +147,11 @@ impl PackedProfile {
     /// See [`Profile::checks`].
     pub fn checks(&self) -> Option<&[CheckResult]> {
         self.rare.as_ref()?.checks.as_deref()
+    }
+
+    /// Returns whether one of the named checks has a warning.
+    pub fn has_warning(&self) -> bool {
+        self.checks().is_some_and(|all| all.iter().any(|it| it.status == CheckStatus::Warning))
     }
 
     pub fn health(&self) -> &Health {

@@ -2,7 +2,6 @@
 
 use std::net::IpAddr;
 
-use roster_client::CheckStatus;
 use roster_registry::catalog::State;
 use roster_registry::instance_profile::PackedProfile;
 use roster_wire::balancing::{Candidate, Rules};
@@ -45,13 +44,11 @@ pub(super) fn weighted(rules: Rules, serving: Vec<(Target, &Listed)>) -> Weighte
     let candidates = Vec::from_iter(serving.iter().map(|(_, listed)| {
         let profile = &listed.instance.profile;
         let weights = Extras::of(profile.payload()).weights_at(profile.weight());
-        let mut checks = profile.checks().unwrap_or_default().iter();
-        let has_warning = checks.any(|check| check.status == CheckStatus::Warning);
         Candidate {
             version: profile.version(),
             zone: profile.zone(),
             is_up: listed.state == State::Up,
-            weight: if has_warning { weights.warning } else { weights.passing }.max(1),
+            weight: if profile.has_warning() { weights.warning } else { weights.passing }.max(1),
             warmth: 1.0,
         }
     }));
